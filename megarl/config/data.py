@@ -13,6 +13,8 @@ from megarl.config.evaluation_sets import EvalSet, eval_sets, expanded
 from megarl.config.section import PathText, Runtime, Section, TrainingOnly, data_source
 from megarl.types import UserError
 
+SFT_LIMITS = {"response": "rollout.max_response_tokens", "prompt": "data.max_prompt_tokens"}
+
 
 class DataConfig(Section):
     """Problems and how they become prompts."""
@@ -55,8 +57,8 @@ class DataConfig(Section):
     )
     auto_format: bool = Field(
         True,
-        description="add what a prompt lacks: lettered options, the signature that tests call, or for sft the columns "
-        "input, system and history",
+        description="add what a prompt lacks: lettered options, the signature that tests call, the column system, "
+        "or for sft the columns input and history",
     )
     options_key: str | None = Field(None, description="column of a row's options; null: a published layout")
     choice_answer: Literal["auto", "letter", "text", "index0", "index1"] = Field(
@@ -94,7 +96,12 @@ class DataConfig(Section):
         "as the chat template alone writes them",
     )
     assistant_turns: Literal["last", "all"] = Field(
-        "last", description="sft: which assistant messages of a conversation are trained on"
+        "all", description="sft: which assistant messages of a conversation are trained on, unless a loss flag is 0"
+    )
+    sft_limits: TrainingOnly[list[Literal["prompt", "response"]] | None] = Field(
+        None,
+        description="sft: which of max_prompt_tokens and rollout.max_response_tokens drop rows although they have "
+        "their default values; null: those that the config sets",
     )
     max_prompt_tokens: int = Field(1024, ge=1, description="longer training prompts are dropped and counted")
     images: bool = Field(False, description="rows and tools may have images; loads the model's vision encoder, frozen")

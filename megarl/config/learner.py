@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any, Literal
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, NonNegativeInt, field_validator, model_validator
 
 from megarl.config.section import Changeable, Checkpointed, Section
 from megarl.types import UserError
@@ -34,6 +34,16 @@ class LoraConfig(Section):
     expert_rank: int | None = Field(
         None, ge=1, description="rank of each routed expert's adapters, scaled by alpha / expert_rank; null: rank"
     )
+    tokens: list[NonNegativeInt] | None = Field(
+        None,
+        description="ids of the tokens whose rows of the embedding and the output layer are trained too; null: those "
+        "of the chat template that are untrained in the model",
+    )
+
+    @field_validator("tokens")
+    @classmethod
+    def _in_order(cls, tokens: list[int] | None) -> list[int] | None:
+        return tokens and sorted({*tokens})
 
     @field_validator("targets", mode="before")
     @classmethod

@@ -26,6 +26,7 @@ OF_ALL_TASKS = (  # keys of `data`
     "decontaminate",
     "validation",
     "assistant_turns",
+    "sft_limits",
     "chat_rendering",
     "images",
     "image_processor",

@@ -1,86 +1,230 @@
-"""Read a column of chat messages, and a row's tool definitions, with everything that a chat template may use."""
+"""The one type of messages, tool calls and tools, which rows of every file format and spelling are read into.
+
+The models' fields are all that megarl reads. Further keys stay for the chat template; see unread_keys.py.
+"""
 
 from __future__ import annotations
 
 import json
+import re
 from contextlib import suppress
-from typing import Any
+from typing import Annotated, Any, TypeVar
 
-Turn = dict[str, Any]  # a message: role, content (always a string) and the row's other keys, such as tool_calls
-_SHAREGPT_ROLES = {  # the values of `from`
-    "system": "system",
+from pydantic import AliasChoices, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
+
+Turn = dict[str, Any]  # a Message as templates read it: without null fields, and with `weight` only if that isn't 1
+LOSS_FLAGS = ("weight", "loss", "loss_weight", "loss_mask", "step_loss_mask", "train", "training", "trainable")
+ROLES = {  # the spellings of each role, also as ShareGPT's `from`
+    **{role: role for role in ("system", "developer", "ipython")},
     **dict.fromkeys(("human", "user"), "user"),
-    **dict.fromkeys(("gpt", "chatgpt", "assistant", "function_call"), "assistant"),
-    **dict.fromkeys(("observation", "function_response", "tool"), "tool"),
+    **dict.fromkeys(("gpt", "chatgpt", "assistant", "model", "ai", "bot"), "assistant"),
+    **dict.fromkeys(("function_call", "tool_call"), "function_call"),  # an assistant's message of calls as JSON
+    **dict.fromkeys(("observation", "function", "function_response", "tool_response", "tool"), "tool"),
 }
+_STRUCTURE = re.compile(r"""\s*"?(\[\s*\\?"?)?\{\s*\\*["']""")  # begins the text of a mapping, or of a list of them
+_MESSAGES = re.compile(r"""\s*\[\s*\{\s*["'](role|from)["']\s*:""")
 
 
 class BadMessage(ValueError):
-    """A list of messages has one that can't be used. The text says which, and why."""
+    """A list of messages or tools has one that can't be used. The text says which, and why."""
+
+
+def decoded(value: Any) -> Any:
+    """Return the mapping, or the list of mappings, that a JSON text spells; any other value as it is."""
+    if isinstance(value, str) and _STRUCTURE.match(value):
+        with suppress(ValueError, RecursionError):
+            return decoded(json.loads(value))
+    return value
+
+
+def _items(value: Any) -> list[Any]:
+    """Return a list, one item or the JSON text of either as a list of decoded items."""
+    value = decoded(value)
+    if value in (None, "", "[]"):
+        return []
+    return [*map(decoded, value if isinstance(value, list) else [value])]
+
+
+class _Part(BaseModel):
+    model_config = ConfigDict(extra="allow")
+
+
+class Function(_Part):
+    name: str = Field(min_length=1)
+    arguments: dict[str, Any] | str = Field(
+        {}, validation_alias=AliasChoices("arguments", "args", "parameters", "input")
+    )
+
+
+def _nested(call: Any) -> Any:
+    """Return a call in OpenAI's shape, also if it has the function's keys at its top."""
+    if not isinstance(call, dict):
+        return call
+    call = _without_null_keys(call)
+    function = decoded(call.pop("function", {}))
+    outer = {"id": call.pop("id")} if "id" in call else {}
+    call.pop("type", None)
+    call.pop("index", None)
+    return outer | {"function": call | _without_null_keys(function) if isinstance(function, dict) else function}
+
+
+class Call(BaseModel):
+    id: str | int | None = None
+    type: str = "function"
+    function: Function
+
+
+class Message(_Part):
+    role: str
+    content: str = ""
+    reasoning_content: str | None = None
+    reasoning: str | None = None
+    thinking: str | None = None
+    tool_calls: Annotated[list[Annotated[Call, BeforeValidator(_nested)]], BeforeValidator(_items)] | None = None
+    tool_call_id: str | int | None = None
+    tool_responses: Any = None
+    name: str | None = None
+    weight: float | None = None
+
+
+class Tool(_Part):
+    """A function's definition. Its `type` stands here if it isn't wrapped in a `function`."""
+
+    type: str | None = None
+    name: str = Field(min_length=1)
+    description: str | None = None
+    parameters: dict[str, Any] | list[Any] | None = None
+    strict: bool | None = None
+    defer_loading: bool | None = None
+
+
+Part = TypeVar("Part", bound=_Part)
+
+
+def _validated(kind: type[Part], value: Any, what: str) -> Part:
+    try:
+        return kind.model_validate(value)
+    except ValidationError as error:
+        first = error.errors()[0]
+        raise BadMessage(f"{what}: {'.'.join(map(str, first['loc']))}: {first['msg']}") from None
 
 
 def messages_of(value: Any) -> tuple[Turn, ...]:
-    """Return a list of messages as turns; () for any other value. Raises BadMessage.
+    """Return a list of messages, one message or the JSON text of either as turns; () for any other value.
 
-    Text parts are joined, and a message without content gets an empty one. ShareGPT's messages are translated.
+    Raises BadMessage.
     """
-    if isinstance(value, list) and any(_sharegpt_role(item) for item in value):
-        value = _from_sharegpt(value)
-    if not isinstance(value, list) or not any(isinstance(item, dict) and "role" in item for item in value):
+    if isinstance(value, str) and not _STRUCTURE.match(value):
         return ()
-    return tuple(_turn(number, message) for number, message in enumerate(value, 1))
-
-
-def _sharegpt_role(message: Any) -> str | None:
-    is_sharegpt = isinstance(message, dict) and "value" in message and "role" not in message
-    return _SHAREGPT_ROLES.get(str(message.get("from")).casefold()) if is_sharegpt else None
-
-
-def _from_sharegpt(messages: list[Any]) -> list[Turn]:
-    """Return messages with `from` and `value` as chat messages. A tool call joins the assistant's text before it."""
+    value = decoded(value)
+    if isinstance(value, str) and _MESSAGES.match(value):
+        raise BadMessage("it begins like a list of messages, but is not valid JSON")
+    if isinstance(value, dict) and not (value.keys() & {"content", "tool_calls"} and str(value.get("role")) in ROLES):
+        return ()
+    messages = _items(value)
+    if not any(isinstance(item, dict) and ("role" in item or _sharegpt_role(item)) for item in messages):
+        return ()
     turns: list[Turn] = []
     for number, message in enumerate(messages, 1):
-        if not (role := _sharegpt_role(message)):
-            raise BadMessage(f"message {number} needs a `value`, and as `from` one of {', '.join(_SHAREGPT_ROLES)}")
-        if message["from"].casefold() != "function_call":
-            others = {key: value for key, value in message.items() if key not in ("from", "value")}
-            turns.append(others | {"role": role, "content": message["value"]})
-            continue
-        if not turns or turns[-1]["role"] != "assistant":
-            turns.append({"role": "assistant", "content": ""})
-        reasoning, end, text = str(message["value"]).rpartition("</think>")
-        calls = message["value"]
-        with suppress(ValueError, RecursionError):
-            calls = json.loads(text)
-        calls = calls if isinstance(calls, list) else [calls]
-        if not calls or not all(isinstance(call, dict) and "name" in call for call in calls):
-            raise BadMessage(f"the function_call of message {number} is not JSON with a name and arguments")
-        turns[-1]["content"] = reasoning + end + (turns[-1]["content"] or "")
-        turns[-1].setdefault("tool_calls", []).extend({"type": "function", "function": call} for call in calls)
-    return turns
+        message = _with_role(number, message)
+        if message["role"] == "function_call":
+            message = _with_calls(number, message, turns)
+        turns += [_turn(number, part) for part in _without_parts(number, message)]
+    return tuple(turns)
 
 
-def _turn(number: int, message: Any) -> Turn:
-    if not isinstance(message, dict) or not isinstance(message.get("role"), str):
+def _sharegpt_role(message: dict[str, Any]) -> str | None:
+    return ROLES.get(str(message.get("from")).casefold()) if message.keys() & {"value", "content"} else None
+
+
+def _with_role(number: int, message: Any) -> dict[str, Any]:
+    message = _without_null_keys(message) if isinstance(message, dict) else {}  # Parquet gives each message all keys
+    if "role" not in message and "from" in message:
+        if not (role := ROLES.get(str(message.pop("from")).casefold())):
+            raise BadMessage(f"message {number} needs a `value`, and as `from` one of {', '.join(ROLES)}")
+        message["role"] = role
+    if not isinstance(message.get("role"), str):
         raise BadMessage(f"message {number} has no role")
-    content = message.get("content")
-    if isinstance(content, list) and all(isinstance(part, dict) and part.get("type") == "text" for part in content):
-        content = "".join(str(part.get("text") or "") for part in content)
-    elif message["role"] == "tool" and not isinstance(content, str | None):
-        content = json.dumps(content, ensure_ascii=False, default=str)
-    if isinstance(content, list) and any(
-        isinstance(part, dict) and "image" in str(part.get("type")) for part in content
-    ):
-        raise BadMessage(f"the content of message {number} is not text; for images in a prompt, set data.images=true")
-    if not isinstance(content, str | None):
-        raise BadMessage(f"the content of message {number} is not text")
-    said = {key: kept for key, kept in message.items() if kept is not None}  # Parquet gives each message all keys
-    return said | {"content": content or ""}
+    if "value" in message and "content" not in message:
+        message["content"] = message.pop("value")
+    return message | {"role": ROLES.get(message["role"].casefold(), message["role"])}
+
+
+def _with_calls(number: int, message: dict[str, Any], turns: list[Turn]) -> dict[str, Any]:
+    """Return a message of calls as the assistant's. It takes the assistant's message before it off the `turns`."""
+    before = turns.pop() if turns and turns[-1]["role"] == "assistant" else {}
+    reasoning, end, calls = "", "", decoded(message.get("content"))
+    if isinstance(calls, str):
+        reasoning, end, calls = calls.rpartition("</think>")
+    calls = _items(calls)
+    if not calls or not all(isinstance(call, dict) and "name" in call for call in calls):
+        raise BadMessage(f"the function_call of message {number} is not JSON with a name and arguments")
+    content, calls = reasoning + end + before.get("content", ""), [*before.get("tool_calls", ()), *calls]
+    flags = {"weight": before.get("weight", 1), "loss": _weight(number, dict(message))} if before else {}
+    return before | message | flags | {"role": "assistant", "content": content, "tool_calls": calls}
+
+
+def _without_parts(number: int, message: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return a message with its content's parts in its fields, behind a message for each tool result among them."""
+    content = message.get("content", "")
+    if isinstance(content, str):
+        return [message]
+    parts = content if isinstance(content, list) else [None]
+    kinds = [str(part.get("type")) if isinstance(part, dict) else "" for part in parts]
+    if not {*kinds} <= {"text", "input_text", "output_text", "thinking", "tool_use", "tool_result"}:
+        if message["role"] == "tool":
+            return [message | {"content": json.dumps(content, ensure_ascii=False, default=str)}]
+        advice = "; for images in a prompt, set data.images=true" * any("image" in kind for kind in kinds)
+        raise BadMessage(f"the content of message {number} is not text{advice}")
+    message, results = message | {"content": ""}, []
+    for kind, part in zip(kinds, map(_without_null_keys, parts), strict=True):
+        del part["type"]
+        if kind == "tool_use":
+            message["tool_calls"] = [*_items(message.get("tool_calls")), part]
+        elif kind == "tool_result":
+            results += _without_parts(number, {"role": "tool", "tool_call_id": part.pop("tool_use_id", None), **part})
+        else:
+            key, field = ("thinking", "thinking") if kind == "thinking" else ("text", "content")
+            message[field] = f"{message.get(field, '')}{part.pop(key, '')}"
+            message |= {f"content.{name}": value for name, value in part.items()}  # which nothing reads
+    return results if results and not message["content"] else [*results, message]
+
+
+def _weight(number: int, message: dict[str, Any]) -> float:
+    """Take a message's loss flags out of it, and return their value."""
+    flags = {key: message.pop(key) for key in LOSS_FLAGS if key in message}
+    try:
+        weights = {float({"true": 1, "false": 0}.get(str(flag).casefold(), flag)) for flag in flags.values()}
+        (weight,) = weights or {1.0}
+    except (TypeError, ValueError):
+        raise BadMessage(f"message {number} needs one number or boolean in {' and '.join(flags)}") from None
+    return weight
+
+
+def _turn(number: int, message: dict[str, Any]) -> Turn:
+    weight = _weight(number, message)
+    if weight != 1 and message["role"] == "assistant":  # no other role is trained on
+        message["weight"] = weight
+    calls = [
+        call for key in ("tool_calls", "function_call", "function_calls") for call in _items(message.pop(key, None))
+    ]
+    if calls:
+        message["tool_calls"] = calls
+    checked = _validated(Message, message, f"message {number}")
+    turn = _without_null_keys(message) | {"content": checked.content}
+    if checked.tool_calls:
+        turn["tool_calls"] = [_without_null_keys(call.model_dump()) for call in checked.tool_calls]
+    return turn
 
 
 def is_empty(turn: Turn) -> bool:
     """Return whether a message has neither text nor a tool call."""
     return not turn["content"].strip() and not turn.get("tool_calls")
+
+
+def is_trained(turn: Turn) -> bool:
+    """Return whether a message is the assistant's, and no loss flag excludes it."""
+    return turn["role"] == "assistant" and turn.get("weight") != 0
 
 
 def reply_of(turns: tuple[Turn, ...]) -> tuple[Turn, ...]:
@@ -92,12 +236,32 @@ def reply_of(turns: tuple[Turn, ...]) -> tuple[Turn, ...]:
 
 
 def tools_of(value: Any) -> tuple[dict[str, Any], ...]:
-    """Return a list of tool definitions, or its JSON text, as a tuple; () for any other value."""
-    if isinstance(value, str):
-        with suppress(ValueError, RecursionError):
-            value = json.loads(value)
-    is_list = isinstance(value, list) and all(isinstance(tool, dict) for tool in value)
-    return tuple(value) if is_list and all("function" in tool or "name" in tool for tool in value) else ()
+    """Return a list of tool definitions, one of them or the JSON text of either; () for names and other values.
+
+    Their keys keep their order, which templates write. Raises BadMessage.
+    """
+    tools = _items(value)
+    if not any(isinstance(tool, dict) or isinstance(tool, str) and _STRUCTURE.match(tool) for tool in tools):
+        return ()
+    return tuple(_tool(number, tool) for number, tool in enumerate(tools, 1))
+
+
+def _tool(number: int, tool: Any) -> dict[str, Any]:
+    if not isinstance(tool, dict):
+        raise BadMessage(f"tool {number} is not a JSON object")
+    if tool.get("function") is not None:
+        return tool | {"function": _tool(number, decoded(tool["function"]))}
+    function = {}
+    for key, value in tool.items():
+        if key in ("parameters", "input_schema", "inputSchema") and function.get("parameters") is None:
+            key, value = "parameters", {} if value == "{}" else decoded(value)
+        function[key] = value
+    _validated(Tool, function, f"tool {number}")
+    return function
+
+
+def _without_null_keys(mapping: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in mapping.items() if value is not None}
 
 
 def without_nulls(value: Any) -> Any:

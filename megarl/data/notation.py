@@ -68,7 +68,8 @@ def _without_results(turn: Turn) -> list[Turn]:
         text = result if isinstance(result, str) else json.dumps(result, ensure_ascii=False, default=str)
         messages.append({"role": "tool", "content": text} | ({"name": named["name"]} if "name" in named else {}))
     if turn["content"].strip():
-        messages.append({"role": turn["role"], "content": turn["content"]} if calls_of(turn) else rest)
+        text_alone: Turn = {key: turn[key] for key in ("role", "content", "weight") if key in turn}
+        messages.append(text_alone if calls_of(turn) else rest)
     return messages
 
 

@@ -20,7 +20,7 @@ from megarl.config.environment import EnvironmentConfig
 from megarl.data.answerable import CONTEXTS, Answerable
 from megarl.data.benchmarks import Layout, ProblemSet, UnusableRow, as_written
 from megarl.data.columns import LongFloat, Row, answer_text, folded, has, lost_backslash, scalar_of, typed, value_of
-from megarl.data.conversations import messages_of
+from megarl.data.conversations import decoded, messages_of
 from megarl.data.images import RowImages, unread_column, with_value
 from megarl.data.loading import single_backslash
 from megarl.data.multiple_choice import SOURCE_FORMAT
@@ -199,7 +199,7 @@ class RowReader:
 
 def _stored(row: Row, column: str) -> Any:
     """Return the value that JSONL needs to give the same messages, text and, if it can, type as this column."""
-    if messages_of(messages := as_written(row, column)):
+    if messages_of(messages := decoded(as_written(row, column))):
         return messages
     cell, value = value_of(row, column), value_of(typed(row), column)
     return cell if isinstance(cell, str) and answer_text(value) != cell else value

@@ -55,6 +55,7 @@ class Problem:
     list_answer: str | None = None  # data.list_answer, if the ground truth is a list
     list_items: tuple[str, ...] = ()  # with `list_answer`, the texts of that list's items
     answer_key: str = ""  # the column that the ground truth was read from
+    template_kwargs: dict[str, Any] = field(default_factory=dict)  # the column `chat_template_kwargs`
 
     def replaced(self, **changes: Any) -> Problem:
         """Return what dataclasses.replace would, but faster: loading does this for every row."""
@@ -206,6 +207,8 @@ class Digest:
         self._count += 1
         if problem.turns or problem.tools or problem.reply:
             self._further["messages"].update(_CANONICAL([problem.turns, problem.tools, problem.reply]).encode())
+        if problem.template_kwargs:
+            self._further["messages"].update(_CANONICAL([self._count, problem.template_kwargs]).encode())
         if problem.fields:
             self._further["template"].update(_CANONICAL(problem.fields).encode())
         if problem.images:

@@ -14,11 +14,12 @@ from unicodedata import normalize
 from megarl.config import DataConfig
 from megarl.data.conversations import Turn
 from megarl.data.demonstrations import targets_for
-from megarl.data.problems import Problem
+from megarl.data.problems import Problem, Problems
 from megarl.data.prompts import encode_prompts, prompt_texts
-from megarl.data.templates import CLOCK, LOST_TOOLS, QUESTION, chat_of, check_written, shape_of
+from megarl.data.templates import CLOCK, LOST_TOOLS, QUESTION, chat_of, check_written, shape_of, with_variables
 from megarl.data.token_counts import is_overlong
 from megarl.data.turn_frame import check_opens_turn, closing_tokens, special_ids
+from megarl.data.unread_keys import check_keys
 from megarl.data.unusable import MOST_SHARE
 from megarl.rewards.reasoning import after_reasoning
 from megarl.runtime.harmful import Harmful
@@ -73,7 +74,8 @@ def check_prompts(
     for row, text, ids in zip(rows, texts, prompts, strict=True):
         _check_row(data, row, text, ids, tokenizer, vocabulary)
         chat = chat_of(data, row.text, row.turns, row.fields)
-        if data.chat_template and not check_written(data, tokenizer, chat, row.id, row.tools):
+        of_row = with_variables(data, row.template_kwargs)
+        if data.chat_template and not check_written(of_row, tokenizer, chat, row.id, row.tools):
             without_tools.append(f"{row.id}: {LOST_TOOLS}")
         elif row.tools and not data.chat_template:
             without_tools.append("the column `tools` is not in the prompts; it needs data.chat_template=true")
@@ -82,6 +84,8 @@ def check_prompts(
     told = [f"{next(iter(changes))} ({len(changes)} of {len(rows)} rows looked at)"] if changes else []
     if sum(changes.values()) >= BAD_SHARE * len(rows):
         raise UserError(f"{told[0]}; {RESTORE}")
+    if not isinstance(problems, Problems) or any("messages" in of for of in problems.further_digests.values()):
+        told += check_keys(problems, str(tokenizer.chat_template) if data.chat_template else "", with_responses)
     if with_responses:
         check_responses(rows, tokenizer)
         targets = targets_for(data, tokenizer)

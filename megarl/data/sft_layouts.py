@@ -1,40 +1,102 @@
-"""Alpaca's and ShareGPT's layouts for sft: their columns, and the parts of a prompt that stand beside its column."""
+"""Read a row as a demonstration: a conversation, a prompt with its response, or Alpaca's columns."""
 
 from __future__ import annotations
 
-from megarl.config import DataConfig
-from megarl.data.benchmarks import Layout, UnusableRow, list_in
-from megarl.data.columns import Row, folded, has, scalar_of, value_of
-from megarl.data.problems import Problem
-from megarl.data.shown import is_placed
+import reprlib
+from dataclasses import replace
 
-FURTHER_PARTS = ("input", "system", "history")
-_LAYOUTS = (Layout(("instruction",), "output"), Layout(("conversations",), "conversations"))
+from megarl.config import DataConfig
+from megarl.data.benchmarks import Layout, UnusableRow, list_in, messages_in, tools_in
+from megarl.data.columns import Row, folded, has, scalar_of, value_of
+from megarl.data.conversations import Turn, is_empty, is_trained, reply_of
+from megarl.data.problems import Problem
+from megarl.data.row_settings import KWARGS, with_row_settings
+from megarl.data.shown import is_placed
+from megarl.data.templates import reasoning_of
+
+FURTHER_PARTS = ("input", "system", "history", KWARGS)
+_LAYOUTS = (
+    Layout(("instruction",), "output"),
+    Layout(("conversations",), "conversations"),
+    Layout(("messages",), "messages"),
+    Layout(("prompt",), "completion"),
+)
 _DEFAULT_COLUMNS = tuple(DataConfig.model_fields[key].default for key in ("prompt_key", "answer_key"))
 
 
-def sft_problem(data: DataConfig, configured: Layout, where: str, row: Row) -> Problem:
-    """Return a row's problem, with its `system`, and with Alpaca's `input` and `history`, unless a template has them.
+def layouts_for(configured: Layout) -> tuple[Layout, ...]:
+    """Return the layouts to try in turn: the common ones too, if the config names no columns."""
+    return (configured, *_LAYOUTS) if configured.columns == _DEFAULT_COLUMNS else (configured,)
 
-    If the config names no columns and the row lacks the default ones, it is read in the layout that fits.
-    """
-    layouts = (configured, *_LAYOUTS) if configured.columns == _DEFAULT_COLUMNS else (configured,)
-    layout = next((layout for layout in layouts if layout.fits(row)), configured)
-    problem = layout.problem_of(where, row)
-    is_alpaca = folded(layout.problem[0]) == "instruction" and not problem.turns
-    if not data.auto_format or not (is_alpaca or problem.turns):
+
+def sft_problem(data: DataConfig, configured: Layout, where: str, row: Row) -> tuple[Problem, set[str]]:
+    """Return a row's problem, and the folded names of the columns that it is made of. Raises UnusableRow."""
+    layout = next((layout for layout in layouts_for(configured) if layout.fits(row)), configured)
+    problem, parts = _demonstration(data, layout, where, row), {}
+    if data.auto_format and folded(layout.problem[0]) == "instruction" and not problem.turns:
+        names = [name for name in ("input", "history") if has(row, name) and name != folded(layout.answer or "")]
+        parts = {name: value_of(row, name) for name in names if not is_placed(data, [name])}
+        text = problem.text
+        if further_text := scalar_of(parts.get("input")):
+            text += f"\n{further_text}"
+        else:
+            parts.pop("input", None)
+        turns = (*_history(where, parts.get("history")), {"role": "user", "content": text})
+        problem = problem.replaced(text=text, turns=turns if len(turns) > 1 else ())
+    problem, used = with_row_settings(data, layout, row, problem)
+    if problem.turns:
+        problem = problem.replaced(text="\n".join(turn["content"] for turn in problem.turns))
+    return problem, used | parts.keys()
+
+
+def _demonstration(data: DataConfig, layout: Layout, where: str, row: Row) -> Problem:
+    """Return the problem whose `reply`, or else `answer`, ends with the last message that is trained on."""
+    (prompt_key,), answer_key = layout.problem, layout.answer or ""
+    layout.check_columns(where, row)
+    tools_in(where, row)  # which raises: unlike an environment, nothing else could read them
+    column = f"{where}: column '{answer_key}'{layout.answer_setting}"
+    is_one_column = folded(prompt_key) == folded(answer_key)
+    messages = messages_in(where, row, answer_key, layout.answer_setting)
+    if not messages:
+        value = value_of(row, answer_key)
+        if is_one_column:
+            raise UnusableRow(f"{column} is both prompt and response, but no list of messages: {reprlib.repr(value)}")
+        if value and isinstance(value, list | dict):
+            raise UnusableRow(f"{column} is neither text nor messages: {reprlib.repr(value)}; store it as text")
+        problem = layout.problem_of(where, row)
+        _check_targets(data, column, problem.turns)
         return problem
-    names = [name for name in FURTHER_PARTS if has(row, name) and name != folded(layout.answer or "")]
-    parts = {name: value_of(row, name) for name in names if not is_placed(data, [name])}
-    turns = [*problem.turns]
-    if is_alpaca:
-        further_text = scalar_of(parts.get("input"))
-        text = f"{problem.text}\n{further_text}" if further_text else problem.text
-        turns = [*_history(where, parts.get("history")), {"role": "user", "content": text}]
-    if (system := scalar_of(parts.get("system"))) and not data.system_prompt and turns[0]["role"] != "system":
-        turns.insert(0, {"role": "system", "content": system})
-    is_plain = is_alpaca and len(turns) == 1
-    return problem.replaced(text="\n".join(turn["content"] for turn in turns), turns=() if is_plain else tuple(turns))
+    if messages[-1]["role"] not in ("assistant", "tool"):
+        raise UnusableRow(f"{column}: the last message is not the assistant's")
+    answers = [i for i, turn in enumerate(messages) if turn["role"] == "assistant"]
+    trained = [i for i in (answers if data.assistant_turns == "all" else answers[-1:]) if is_trained(messages[i])]
+    if not trained:
+        raise UnusableRow(f"{column} has no assistant's message to train on")
+    messages = messages[: trained[-1] + 1]
+    if is_empty(messages[-1]):
+        raise UnusableRow(f"{column}: the last message is empty")
+    reply = messages[-1:] if is_one_column else reply_of(messages)
+    turns = messages[: -len(reply)]
+    if not is_one_column:
+        asked = layout.turns(where, row)
+        if len(turns) <= max(len(asked), 1):  # otherwise the response's column has more of the conversation
+            turns = asked
+    elif not turns:
+        raise UnusableRow(f"{column} has no message before the assistant's")
+    problem = replace(layout, answer=None).problem_of(where, row, turns)
+    _check_targets(data, column, (*turns, *reply))
+    answer = reply[-1]["content"]
+    return problem.replaced(answer=answer, ground_truth=answer, reply=reply, answer_key=answer_key)
+
+
+def _check_targets(data: DataConfig, column: str, messages: tuple[Turn, ...]) -> None:
+    for number, turn in enumerate(messages, 1):
+        if not is_trained(turn) or data.assistant_turns == "last" and number < len(messages):
+            continue
+        if "weight" in turn:
+            raise UnusableRow(f"{column}: message {number} has the weight {turn['weight']:g}; use 0 or 1")
+        if is_empty(turn) and not reasoning_of(turn) and not turn.get("tool_responses"):
+            raise UnusableRow(f"{column}: message {number} is empty")
 
 
 def _history(where: str, value: object) -> list[dict[str, str]]:

@@ -30,6 +30,7 @@ from megarl.learner.model import (
 from megarl.learner.modules.images import Vision
 from megarl.learner.modules.lora import add_adapters, merged, save_adapters, unmerged
 from megarl.learner.modules.routing import watch_routers
+from megarl.learner.modules.token_rows import add_token_rows
 from megarl.learner.offload import LearnerOffload
 from megarl.learner.safe_kernels import SafeKernels
 from megarl.learner.trainable import Trainable
@@ -129,6 +130,8 @@ class LearnerModels:
         load_hf_weights(module, self.arch, self.mesh, model.path, model.adapter, model.merge_rounding)
         if config.learner.lora:
             add_adapters(module, config.learner.lora, self.mesh, self.arch)
+        if build is build_model:  # a critic predicts no tokens
+            add_token_rows(module, config.lora_tokens, self.mesh)
         return Trainable(module, optim, shard_optimizer, config.learner)
 
     def _set_up_reference(self, hf_config: Any) -> None:

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from megarl.learner.fast_paths import free_fp8_weights
 from megarl.learner.mesh import Mesh
+from megarl.learner.modules.token_rows import NAME as TOKEN_ROWS
 from megarl.learner.optimizer_state import owned_slice, parts_of
 from megarl.learner.trainable import Trainable
 from megarl.ops.rounding import add_stochastically
@@ -118,7 +119,7 @@ def dithered(model: Trainable, mesh: Mesh) -> Iterator[None]:
     A new adapter's B is 0, so its output stays below the rounding of its layer's, and A has no gradient. The weights of
     a model that was published in FP8 lie on that format's grid, and would be rounded back to it.
     """
-    adapters = {adapter.b: adapter for adapter in model.module.adapters.values()}
+    adapters = {adapter.b: adapter for name, adapter in model.module.adapters.items() if TOKEN_ROWS not in name}
     amplitudes: list[tuple[_Shard, float | None]] = []  # None: relative to each weight
     for name, param, shards in _owned_shards(model, mesh):
         if param in adapters:
@@ -141,7 +142,7 @@ def _owned_shards(model: Trainable, mesh: Mesh) -> Iterator[tuple[str, Tensor, l
     owners = {param: part for part in parts_of(model.optimizer) for param in part.model_param_gbuf_map}
     size = max(sum(map(Tensor.numel, model.module.parameters())) // _PIECES, _SMALLEST_PIECE)
     for name, param in model.module.named_parameters():
-        if param in owners:
+        if param in owners and TOKEN_ROWS not in name:  # the check's batch needn't have those tokens
             tp_group = mesh.tp_group if getattr(param, "allreduce", True) else mesh.etp_group
             is_counted = param_is_not_shared(param) and param_is_not_tensor_parallel_duplicate(param, tp_group)
             owned = owned_slice(owners[param], param)

@@ -323,6 +323,16 @@ ALARMS = (
     ),
     Rule(
         ADVICE,
+        "response/truncated",
+        recent,
+        "{value:.0%} of the student's responses are truncated",
+        "The student gets no signal on how to end them, and a teacher with another end token penalises every ending.",
+        f"Check that both end a turn with the same token; if so, raise rollout.max_response_tokens {_STAGE}.",
+        above=0.5,
+        unless=lambda run: not distils(run),
+    ),
+    Rule(
+        ADVICE,
         "groups/mixed",
         recent,
         "Only {value:.0%} of the groups have correct and wrong responses",

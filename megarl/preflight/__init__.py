@@ -15,6 +15,7 @@ from megarl.preflight.machine import check_machine, check_packages, check_precis
 from megarl.preflight.memory import check_gpu_memory, check_state_blocks
 from megarl.preflight.model import check_model, check_reference
 from megarl.preflight.services import check_secrets, check_trackers
+from megarl.run.end_tokens import check_teachers_end, check_token_rows
 from megarl.run.epochs import counted_epochs
 from megarl.run.mirror.fetch import check_mirror
 from megarl.run.prompt_settings import with_prompt_settings
@@ -50,8 +51,11 @@ def check_run(config: Config, command: str, resume: bool, *, weights: bool = Tru
         check_state_blocks(config)
     problems = check_data(config, command)
     tokens, config = config.max_sequence_tokens, with_prompt_settings(config, problems, command)
-    if config.max_sequence_tokens > tokens:
+    check_token_rows(config)
+    if config.max_sequence_tokens > tokens or config.lora_tokens:
         check_gpu_memory(config, command)
+    if command == "train":
+        check_teachers_end(config)
     if config.run.keep_best:
         check_metric(config, command, sorted({problem.source for problem in problems.get("eval", ())}))
     check_reward(config, command, problems)

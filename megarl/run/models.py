@@ -9,12 +9,14 @@ from megarl.config.model import ModelConfig
 from megarl.data.image_processor import image_processor
 from megarl.data.tokenizer import refuse_unconverted
 from megarl.models.family import read_hf_config
+from megarl.models.storage.find_checkpoint import find_checkpoint
 from megarl.models.storage.find_model import base_folder, is_adapter, model_folder
 from megarl.models.storage.hub import COMMIT, is_hub_id, pinned_name, revisions_of
 from megarl.models.storage.quantization import how_to_dequantize, is_quantized, quantization_of
 from megarl.run.resume import held_by, recorded_config
 from megarl.runtime.distributed.rank import warn_for_job
 from megarl.runtime.log import ADVICE, CORRECTED
+from megarl.runtime.records import config_file
 from megarl.types import UserError
 
 
@@ -27,7 +29,21 @@ def with_models(config: Config, resume: bool = False, *, weights: bool = True) -
         if (name := getattr(names, key))
     }
     model = with_base(names.model_copy(update=found), weights=weights)
-    return with_adapter_images(config.model_copy(update={"model": model}))
+    return _with_trained_tokens(with_adapter_images(config.model_copy(update={"model": model})))
+
+
+def _with_trained_tokens(config: Config) -> Config:
+    """Return the config with the learner.lora.tokens of the checkpoint that it continues, unless it sets them."""
+    folder = Path(config.run.dir)
+    if config.lora_tokens is not None:
+        return config
+    if held_by(folder) not in ("train", "sft") or not config_file(folder).is_file():
+        if not config.run.init_from:
+            return config
+        folder = find_checkpoint(Path(config.run.init_from)).absolute().parents[1]
+    if not config_file(folder).is_file():  # find_origin refuses it
+        return config
+    return config.with_prompt_settings(None, None, recorded_config(folder).lora_tokens)
 
 
 def with_adapter_images(config: Config) -> Config:

@@ -1,4 +1,5 @@
-"""The defaults that follow from the data and the model: data.chat_template and eval.max_prompt_tokens."""
+"""The defaults that follow from the data and the model: data.chat_template, eval.max_prompt_tokens and
+learner.lora.tokens."""
 
 from __future__ import annotations
 
@@ -15,6 +16,7 @@ from megarl.data.shown import shown_text
 from megarl.data.tokenizer import policy_tokenizer
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.find_checkpoint import find_checkpoint
+from megarl.run.end_tokens import untrained_tokens
 from megarl.run.resume import held_by, recorded_config
 from megarl.runtime.records import config_file
 from megarl.types import UserError
@@ -23,13 +25,18 @@ SAMPLED_ROWS = 32  # of each source, in which the template's markers are sought
 
 
 def with_prompt_settings(config: Config, problems: Splits, command: str = "train") -> Config:
-    """Return the config with both defaults resolved; as it is on ranks without problems. Raises UserError.
+    """Return the config with these defaults resolved; as it is on ranks without problems. Raises UserError.
 
     The problems remember the values, so that rank 0 doesn't repeat its launcher's work.
     """
     if not problems:
         return config
     config = with_chat_template(with_recorded_settings(config), problems)
+    if config.lora_tokens is None and "train" in problems and any(Path(config.model.path).glob("*.safetensors")):
+        known, of_model = problems["train"].derived, ("untrained tokens", config.model.path)
+        if of_model not in known:
+            known[of_model] = untrained_tokens(config)
+        config = config.with_prompt_settings(None, None, known[of_model])
     if config.eval.max_prompt_tokens is not None or "eval" not in problems or command == "sft":
         return config
     known, key = problems["eval"].derived, ("longest prompt", config.model.path, config.data.model_dump_json())

@@ -81,5 +81,5 @@ def _longer(named, settings):
 IN_WORDS = {
     r"positions; lower one of them": _shorter,
     r"data/empty.jsonl|or remove that set": _without_set,
-    r"increase rollout.max_response_tokens|rollout.max_response_tokens=\d+: .*; increase it": _longer,
+    "increase rollout.max_response_tokens": _longer,
 }

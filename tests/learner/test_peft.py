@@ -49,7 +49,9 @@ def exported(path, mesh, run, lora=()):
     config = config_of(path, lora)
     learner = Learner(config, config.recipe, read_hf_config(config.model.path), mesh)
     for adapter in learner.policy.module.adapters.values():
-        adapter.b.data.normal_(std=0.01, generator=torch.Generator().manual_seed(0))
+        (adapter.b if hasattr(adapter, "b") else adapter.delta).data.normal_(
+            std=0.01, generator=torch.Generator().manual_seed(0)
+        )
     learner.export(run / "hf", files=policy_files(config, "train"))
     return run
 
@@ -292,6 +294,8 @@ def test_peft_reads_every_familys_adapter_and_merges_its_own_as_megarl_does(
     runs = [exported(model, mesh, tmp_path / name) for name, model in models.items()]
     runs += [exported(model, mesh, tmp_path / name, WITH_EXPERTS) for name, model in of_experts.items()]
     runs.append(exported(tmp_path / "gpt_oss experts/adapter", mesh, tmp_path / "stacked experts", WITH_EXPERTS))
+    runs += [exported(model, mesh, tmp_path / f"{name} tokens", {"tokens": [3, 7]}) for name, model in models.items()]
+    runs.append(exported(tmp_path / "qwen2 tokens/adapter", mesh, tmp_path / "more tokens", {"tokens": [7, 9]}))
     runs.append(exported(models["glm4_moe"], mesh, tmp_path / "only experts", {"targets": ["experts"]}))
     for name in families_with(experts=True):
         initial = make_single_expert_adapter(tmp_path / f"{name} single", models[name])

@@ -180,8 +180,8 @@ class Comparison:
             self._tensors("hf", weights_of(load(folder / "hf")), initial, lambda trace: trace.weights)
         if (folder / "adapter").is_dir():
             stored = load_file(folder / "adapter/adapter_model.safetensors")
-            stored = {name[name.index("layers.") :]: tensor for name, tensor in stored.items()}
-            first = lora.as_exported(initial, lora.new_adapters(initial, settings)) if settings else {}
+            stored = {lora.exported_name(name): tensor for name, tensor in stored.items()}
+            first = lora.as_exported(initial, lora.new_adapters(initial, settings), settings) if settings else {}
             self._tensors("adapter", stored, first, lambda trace: trace.adapters)
 
     def _state(self, model: str, saved: Saved) -> None:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import random
 from fractions import Fraction
 from functools import cached_property
+from math import inf
 from os.path import commonprefix
 
 from oracle.drawn import Drawn
 from oracle.prompts import Prompts, rows_in, sources_of, stable_hash
 from oracle.report import Unreplayable
 
+DEFAULT_LIMIT = 1024
 OFF = "overlong group_filter backfill sample_filter baseline scale ratio clip mismatch rejection proximal"
 UNSET = "samples_per_round group_hook filter advantage advantage_clip token_objective off_policy_limit kl_target"
 LIKELIHOOD = dict.fromkeys(OFF.split(), "none") | dict.fromkeys(UNSET.split())
@@ -67,8 +69,12 @@ class Demonstrations:
         if not rows or any(not isinstance(row.get(config.data.answer_key), str) for row in rows):
             raise Unreplayable(f"{source} is no plain local file whose answers are texts")
         rows = [row for row in rows if row[config.data.prompt_key] != "Total"]  # a spreadsheet's last row is no problem
-        rows = [row for row in rows if len(self._prompts.encoded(row)) <= config.data.max_prompt_tokens]
-        return [one for one in map(self._drawn, rows) if len(one.tokens) <= config.rollout.max_response_tokens]
+        limits = getattr(config.data, "sft_limits", None) or ()  # a limit that isn't listed holds if it is no default
+        prompt, response = config.data.max_prompt_tokens, config.rollout.max_response_tokens
+        prompt = inf if prompt == DEFAULT_LIMIT and "prompt" not in limits else prompt
+        response = inf if response == DEFAULT_LIMIT and "response" not in limits else response
+        rows = [row for row in rows if len(self._prompts.encoded(row)) <= prompt]
+        return [one for one in map(self._drawn, rows) if len(one.tokens) <= response]
 
     def _drawn(self, row: dict) -> Drawn:
         data, prompts = self._config.data, self._prompts

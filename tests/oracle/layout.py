@@ -108,7 +108,7 @@ class Megatron:
             return self._tensors["output_layer.weight"][0]
         if name in OUTSIDE_LAYERS:  # the vocabulary is padded
             return self._tensors[OUTSIDE_LAYERS[name]][: len(self._weights[name])]
-        if name.endswith(".a"):
+        if name.endswith((".a", ".delta")):
             return self._tensors[name]
         if name.endswith(".b") and (layer := expert_layer(name.removesuffix(".b"))):
             parts = self._tensors[f"{layer}.b"]  # [experts, gate and up, features, rank]

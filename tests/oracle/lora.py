@@ -13,15 +13,17 @@ import zlib
 import torch
 
 from oracle.layout import expert_layer, linear_layer
-from oracle.network import Weights
+from oracle.network import EMBEDDING, HEAD, Weights
 
 TARGETS = {"out_proj": "linear_proj"}  # of the layers that aren't named like their target
 TARGETS |= dict.fromkeys(("in_proj", "linear_q_proj", "linear_q_up_proj", "linear_kv_up_proj"), "linear_qkv")
+ROWS = {EMBEDDING: "token_rows.input.delta", HEAD: "token_rows.output.delta"}
 
 
 def new_adapters(weights: Weights, lora: dict) -> Weights:
-    """LAYER.a for each of Megatron's layers, and MATRIX.b for each of its matrices."""
-    adapters = {}
+    """LAYER.a for each of Megatron's layers, MATRIX.b for each of its matrices, and the changes of tokens' rows."""
+    rows = [name for name in ROWS if name in weights and lora.get("tokens")]
+    adapters = {ROWS[name]: torch.zeros_like(weights[name][lora["tokens"]]) for name in rows}
     for name, weight in weights.items():
         if "experts" in lora["targets"] and (layer := expert_layer(name)):
             count, outputs, inputs = _outputs_first(name, weight, weights).shape
@@ -38,6 +40,13 @@ def new_adapters(weights: Weights, lora: dict) -> Weights:
             adapters[f"{layer}.a"] = ((2 * uniform - 1) / math.sqrt(inputs)).double()
             adapters[f"{name}.b"] = weight.new_zeros(outputs, lora["rank"])
     return adapters
+
+
+def exported_name(name: str) -> str:
+    """Of a tensor in an adapter's file, as `as_exported` has it."""
+    if name.endswith("trainable_tokens_delta"):
+        return HEAD if ".lm_head." in name else EMBEDDING
+    return name[name.index("layers.") :]
 
 
 def pairs(weights: Weights, adapters: Weights) -> dict[str, tuple[torch.Tensor, torch.Tensor]]:
@@ -63,10 +72,19 @@ def merged(weights: Weights, adapters: Weights, lora: dict) -> Weights:
         rank = _expert_rank(lora) if expert_layer(name) else lora["rank"]
         return _outputs_first(name, lora["alpha"] / rank * b @ a, weights)
 
+    weights = weights | _with_rows(weights, adapters, lora)
     return weights | {name: weights[name] + change(name, *pair) for name, pair in pairs(weights, adapters).items()}
 
 
-def as_exported(weights: Weights, adapters: Weights) -> Weights:
+def _with_rows(weights: Weights, adapters: Weights, lora: dict) -> Weights:
+    changes = {name: adapters[key] for name, key in ROWS.items() if key in adapters}
+    return {
+        name: weights[name].index_add(0, torch.tensor(lora["tokens"]), rows.to(weights[name]))
+        for name, rows in changes.items()
+    }
+
+
+def as_exported(weights: Weights, adapters: Weights, lora: dict | None) -> Weights:
     """By PEFT's names, from the decoder on. Keys that are also values have their adapter twice, for vLLM."""
     adapted = pairs(weights, adapters)
     for name in [
@@ -77,7 +95,8 @@ def as_exported(weights: Weights, adapters: Weights) -> Weights:
         adapted[module] = torch.cat([*a]), torch.cat([b[:, :, r].T for r in range(b.size(2))], dim=1)
     for name in [name for name in adapted if "k_proj" in name and name.replace("k_proj", "v_proj") not in weights]:
         adapted[name.replace("k_proj", "v_proj")] = adapted[name]
-    return {
+    matrices = _with_rows(weights, adapters, lora) if lora else {}
+    return {name: matrix[lora["tokens"]] for name, matrix in matrices.items()} | {
         f"{name.removesuffix('.weight')}.lora_{letter}.weight": matrix
         for name, pair in adapted.items()
         for letter, matrix in zip("AB", pair, strict=True)

@@ -29,6 +29,8 @@ class Saved:
 class Trainable:
     def __init__(self, network: Network, config, precision: Precision, is_critic: bool = False) -> None:
         self._precision, self._lora = precision, config.learner.lora
+        if self._lora and is_critic:
+            self._lora = self._lora | {"tokens": []}
         base = {name: w for name, w in network.weights.items() if not (is_critic and name == HEAD)}
         self.base = precision.masters(base)
         trained = precision.masters(lora.new_adapters(base, self._lora)) if self._lora else dict(self.base)
@@ -55,7 +57,7 @@ class Trainable:
             return {name: weight.clone() for name, weight in self.weights().items()}
 
     def adapters(self) -> Weights:
-        return {name: w.detach().clone() for name, w in lora.as_exported(self.base, self.trained).items()}
+        return {name: w.detach().clone() for name, w in lora.as_exported(self.base, self.trained, self._lora).items()}
 
     def restart(self, found: State) -> Saved:
         """Go on from the run's own state."""

@@ -60,6 +60,7 @@ class Case:
     fix: list[str] = field(default_factory=list)  # overrides that follow the advice
     fixed_files: dict[str, str] = field(default_factory=dict)  # edits that follow it
     during_run: bool = False  # the checks can't find it, so the test trains
+    command: str = "train"
     make: Callable[[], object] = lambda: None  # writes its other files, such as models
     follow: Callable[[], object] | None = None  # edits those as the advice says
     needs: tuple[str, ...] = ()  # programs
@@ -104,6 +105,21 @@ def make_image_inputs():
     make_vision_model(Path("vision"), "idefics3", splits=False)
     Path("0.png").write_bytes(png(0))
     write({"train.jsonl": jsonl(sums(image="0.png"))})
+
+
+CHATS = ["model.path=chat", "data.chat_template=true", "data.max_prompt_tokens=128"]
+
+
+def chats(**fields):
+    said = {"role": "assistant", "content": "2", **fields}
+    return jsonl({"messages": [{"role": "user", "content": f"{n}?"}, said]} for n in range(8))
+
+
+def make_ending_model(name, end):
+    tokenizer = tokenizer_for(TEMPLATES["qwen3"])
+    sizes = {"vocab_size": len(tokenizer), "max_position_embeddings": 4096}
+    make_model(Path(name), "llama", eos_token_id=tokenizer.convert_tokens_to_ids(end), **sizes)
+    tokenizer.save_pretrained(name)
 
 
 def make_chat_model():
@@ -205,6 +221,54 @@ CASES: dict[str, Case] = {
         [setting for setting in IMAGES if setting != "data.images=true"],
         fix=["data.images=true"],
         make=make_image_inputs,
+    ),
+    "unread key": Case(
+        Harmful.UNREAD_KEYS,
+        "a message's key 'masked'",
+        CHATS,
+        {"train.jsonl": chats(masked=True)},
+        fixed_files={"train.jsonl": chats(weight=1)},
+        command="sft",
+        make=make_chat_model,
+    ),
+    "long demonstrations": Case(
+        Harmful.DROPPED_DEMONSTRATIONS,
+        "2 of 10 demonstrations would be dropped",
+        files={"train.jsonl": jsonl(sums() + sums([8, 9], answer="1" * 9))},
+        fix=["rollout.max_response_tokens=12"],
+        command="sft",
+    ),
+    "unusable demonstrations": Case(
+        Harmful.DROPPED_DEMONSTRATIONS,
+        "2 are unusable",
+        files={"train.jsonl": jsonl(sums() + sums([8, 9], answer=""))},
+        fixed_files={"train.jsonl": jsonl(sums())},
+        command="sft",
+    ),
+    "unwritten reasoning": Case(
+        Harmful.LOST_REASONING,
+        "put it into `content`",
+        CHATS,
+        {"train.jsonl": chats(reasoning_content="So")},
+        fixed_files={"train.jsonl": chats(content="So 2")},
+        command="sft",
+        make=make_chat_model,
+    ),
+    "thinking off": Case(
+        Harmful.LOST_REASONING,
+        "a prompt that turns thinking off",
+        [*CHATS, "data.chat_template_kwargs.enable_thinking=false", "rollout.max_response_tokens=32"],
+        {"train.jsonl": chats(reasoning_content="So")},
+        ["data.chat_template_kwargs.enable_thinking=true"],
+        command="sft",
+        make=lambda: make_ending_model("chat", "<|im_end|>"),
+    ),
+    "teacher's end": Case(
+        Harmful.OTHER_END_TOKEN,
+        "the policy ends its responses with </s>, but model.reference=chat with <|im_end|>",
+        [*CHATS, "model.path=base", "model.reference=chat", "recipe=on_policy_distillation"],
+        follow=lambda: Path("base/generation_config.json").write_text(Path("chat/generation_config.json").read_text()),
+        make=lambda: (make_ending_model("base", "</s>"), make_ending_model("chat", "<|im_end|>")),
     ),
     "literal column": Case(
         Harmful.LITERAL_PLACEHOLDER,
@@ -374,7 +438,7 @@ def test_a_harmful_finding_ends_with_its_advice_or_when_it_is_accepted(case, tmp
         if case.during_run:
             launch("run.yaml", [*case.overrides, *overrides], resume=resume)
         else:
-            check_run(with_models(load_config("run.yaml", [*case.overrides, *overrides])), "train", resume)
+            check_run(with_models(load_config("run.yaml", [*case.overrides, *overrides])), case.command, resume)
 
     with pytest.raises(UserError, match=re.escape(case.words)) as refusal:
         start()

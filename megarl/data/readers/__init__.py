@@ -51,19 +51,20 @@ def rows_of(file: DataFile, expected: Collection[str] = ()) -> Iterator[tuple[in
         return delimited_rows(file, expected)
     spans_lines = start.startswith("[") or re.match(r"\{[ \t]*[\r\n]", start) or re.match(r"[^\r\n]*\}\r\{", start)
     rows = json_values(file) if named == "json" or spans_lines else json_lines(file)
-    return rows if start.startswith("[") else _unwrapped(rows, expected)
+    return rows if start.startswith("[") or named == "jsonl" else _unwrapped(rows, expected)
 
 
 def _unwrapped(rows: Iterator[tuple[int, Row]], expected: Collection[str]) -> Iterator[tuple[int, Row]]:
-    """Yield the rows. If a file's only object has no expected column but one list of objects, those are its rows."""
+    """Yield the rows. If a file's only object is a wrapper, its list holds the rows: it has one list of objects, and
+    these have an expected column, which it lacks itself."""
     for number, first in islice(rows, 1):
         lists = [value for value in first.values() if value and isinstance(value, list) and isinstance(value[0], dict)]
         is_list_of_rows = len(lists) == 1 and all(isinstance(item, dict) for item in lists[0])
-        is_row = not is_list_of_rows or any(has(first, column) for column in expected) or _is_message(lists[0][0])
+        is_row = not is_list_of_rows or _has_any(first, expected) or not _has_any(lists[0][0], expected)
         following = [] if is_row else [*islice(rows, 1)]
         yield from [(number, first), *following] if is_row or following else enumerate(lists[0], 1)
     yield from rows
 
 
-def _is_message(item: Row) -> bool:
-    return {"role", "content"} <= item.keys() or {"from", "value"} <= item.keys()
+def _has_any(row: Row, columns: Collection[str]) -> bool:
+    return any(has(row, column) for column in columns)

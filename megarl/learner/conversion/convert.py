@@ -30,6 +30,7 @@ from megarl.learner.conversion.certificate import SIGNATURE, cast, certificate
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage, build_model, params_dtype, transformer_config
 from megarl.learner.modules.lora import add_adapters, merged, save_adapters
+from megarl.learner.modules.token_rows import add_token_rows
 from megarl.learner.weights import WeightStream, load_hf_weights
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.carried import carried_tensors, compare_carried
@@ -114,6 +115,7 @@ def to_hf(
         if base and lora:
             load_hf_weights(model, arch, mesh, base, initial, rounding)
             add_adapters(model, lora, mesh, arch)
+            add_token_rows(model, lora.tokens, mesh)
             about["adapters_merged_into"] = str(base)
         fill_model(model, mesh, shards)
         stream = WeightStream(model, arch, mesh, merged(model)) if merges else WeightStream(model, arch, mesh)

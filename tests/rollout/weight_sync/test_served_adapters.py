@@ -41,7 +41,8 @@ class Served:
     def move(self, seed):
         generator = torch.Generator().manual_seed(seed)
         for adapter in self.learner.policy.module.adapters.values():
-            adapter.b.data.copy_(0.1 * torch.randn(adapter.b.shape, generator=generator))
+            param = adapter.b if hasattr(adapter, "b") else adapter.delta
+            param.data.copy_(0.1 * torch.randn(param.shape, generator=generator))
 
     def sync(self):
         """Return the tensors that were sent."""
@@ -88,6 +89,24 @@ def test_an_engine_applies_a_peft_adapter_of_parts_of_fused_layers(qwen2, mesh, 
     served, sampling = Served(config, mesh, tmp_path), serving_adapter(config)  # the learner has it merged
     tensors = policy_manifest(sampling, served.learner.arch)
     assert {name.split(".")[-2] for name in tensors.adapted} == {"q_proj", "k_proj", "v_proj", "down_proj"}
+    with RolloutPool(sampling, tmp_path, tensors) as served.pool:
+        served.pool.update_weights(stored_policy(sampling, served.learner.arch, tensors), version=0)
+        assert served.mismatch() < 1e-5
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_trained_token_rows_reach_an_engine_as_base_weights_also_from_an_exported_adapter(qwen2, mesh, tmp_path):
+    config = config_of(qwen2).with_prompt_settings(None, None, [3, 4, 9])
+    served = Served(config, mesh, tmp_path)
+    with served.pool:
+        for seed in range(2):
+            served.move(seed)
+            served.sync()
+            assert served.mismatch() < 1e-5
+    served.learner.export(tmp_path / "hf")
+    sampling = serving_adapter(with_models(config_of(tmp_path / "adapter")))
+    tensors = policy_manifest(sampling, served.learner.arch)
     with RolloutPool(sampling, tmp_path, tensors) as served.pool:
         served.pool.update_weights(stored_policy(sampling, served.learner.arch, tensors), version=0)
         assert served.mismatch() < 1e-5
