@@ -41,6 +41,11 @@ def test_a_key_that_is_not_given_keeps_its_value_and_the_run_says_so(capsys):
     assert "run keeps its recorded" in said and "optim.lr" in said and "recipe.clip_high" in said
 
 
+def test_a_value_that_the_run_has_resolved_is_kept_without_a_message(capsys):
+    begun = begin("mine.yaml", "data.chat_template=false", "eval.max_prompt_tokens=9")
+    assert resume("mine.yaml") == begun and not capsys.readouterr().err
+
+
 def test_a_repeated_command_says_nothing(capsys):
     assert begin("quickstart", "optim.lr=0.125") == resume("quickstart", "optim.lr=0.125")
     assert not capsys.readouterr().err
