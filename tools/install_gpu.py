@@ -23,6 +23,9 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 LOCK = ROOT / "requirements-gpu.lock"
 EXTENSION = "transformer-engine-torch"  # compiled here, against the installed torch, cuDNN and NCCL
+# In place of the lock's, which torch pins, and which may give wrong gradients on Blackwell. An image or a shared
+# environment may run on other GPUs than this machine's, so every install gets it.
+SOUND_CUBLAS = "nvidia-cublas==13.8.2.12"
 TRANSFORMER_ENGINE = "transformer-engine"  # how the names of all its packages begin
 WITH_TRANSFORMER_ENGINE = (9, 10)  # major compute capabilities: Hopper and data-centre Blackwell
 PYTHONS = ((3, 12), (3, 13))
@@ -161,7 +164,7 @@ def driver_variables() -> Iterator[dict[str, str]]:
 
 def install_dependencies(flashinfer_kernels: bool, with_transformer_engine: bool = True) -> None:
     """The compile comes last, so that the other steps fail early."""
-    pins = LOCK.read_text().split()
+    pins = [SOUND_CUBLAS if pin.startswith("nvidia-cublas==") else pin for pin in LOCK.read_text().split()]
     extension = next(pin for pin in pins if pin.startswith(f"{EXTENSION}=="))
     left_out = [extension] if with_transformer_engine else [pin for pin in pins if pin.startswith(TRANSFORMER_ENGINE)]
     with tempfile.NamedTemporaryFile("w", suffix=".txt") as wheels:

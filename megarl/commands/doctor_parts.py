@@ -17,18 +17,18 @@ from tempfile import TemporaryDirectory
 import psutil
 
 from megarl.runtime.distributed.rdma import is_selected, nccl_plugin, pinnable_bytes, verbs_devices
+from megarl.runtime.known_defects import DEFECTS, defects_here
 from megarl.runtime.log import ADVICE, Severity
 from megarl.runtime.machine import has_bf16_products
 from megarl.runtime.memory import GIB
 from megarl.runtime.terminal import Finding
-from megarl.runtime.versions import package_versions, satisfies
+from megarl.runtime.versions import package_versions
 from megarl.types import UserError
 
 DRIVER = Path("/proc/driver/nvidia")
 ADAPTERS = Path("/sys/class/infiniband")  # of every kind of RDMA
 INSTALLATION = "docs/install.md#gpus"
 RDMA_GUIDE = "docs/install.md#rdma-between-nodes"
-SOUND_CUBLAS = "nvidia-cublas==13.8.2.12"
 KERNEL_SECONDS = 300
 KERNEL_TRIAL = """
 import torch
@@ -115,16 +115,11 @@ def optimizer() -> Finding:
     return Finding(used)
 
 
-def _cublas(version: str, is_blackwell: bool) -> Finding:
-    """Check the release of cuBLAS's wheel against its known faults."""
-    fix = f"pip install --no-deps {SOUND_CUBLAS}"
-    library = package_versions(["transformer-engine-cu13"]).get("transformer-engine-cu13")
-    if library and satisfies(library, ">=2.21") and satisfies(version, "<13.2"):
-        return Finding(
-            f"{version} lacks a function without which Transformer Engine {library} doesn't load", "fails", fix
-        )
-    if is_blackwell and (satisfies(version, ">=12.8.3,<13.6.3") or satisfies(version, ">=13.7,<13.8.2")):
-        return Finding(f"{version} may give wrong gradients on Blackwell (cuBLAS bug 6854729)", Severity.HARMFUL, fix)
+def _release(package: str, version: str, gpu: int) -> Finding:
+    """Check an installed package against the known defects, on GPUs of this major compute capability."""
+    for defect, _ in defects_here(gpu):
+        if defect.package == package:
+            return Finding(f"{version} {defect.effect}", Severity.HARMFUL if defect.is_silent else "fails", defect.fix)
     return Finding(version)
 
 
@@ -206,8 +201,10 @@ def parts() -> dict[str, Finding]:
     on_gpu = torch.cuda.is_available()
     for part, (otherwise, check) in PARTS.items():
         found[part] = finding_of(check) if on_gpu else Finding(f"{otherwise}: there is no GPU")
-    for version in package_versions(["nvidia-cublas"]).values():  # also on a login node; a container may have no wheel
-        found["cuBLAS"] = _cublas(version, on_gpu and torch.cuda.get_device_capability()[0] >= 10)
+    gpu = torch.cuda.get_device_capability()[0] if on_gpu else 0
+    # Also on a login node. A container may have no wheel.
+    for package, version in package_versions([defect.package for defect in DEFECTS]).items():
+        found[package.replace("nvidia-cublas", "cuBLAS")] = _release(package, version, gpu)
     found["engine"] = engine("gpu" if on_gpu else "cpu")
     if on_gpu:
         found["engine kernels"] = engine_kernels()

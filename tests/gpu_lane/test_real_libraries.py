@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from megarl.commands.doctor_parts import SOUND_CUBLAS
+from megarl.runtime.known_defects import SOUND_CUBLAS
 from megarl.runtime.versions import LIBRARIES
 
 pytestmark = [pytest.mark.processes, pytest.mark.current]

@@ -7,6 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from megarl.runtime.known_defects import SOUND_CUBLAS
+
 sys.path.append(str(Path(__file__).parents[2] / "tools"))
 import install_gpu  # noqa: E402
 
@@ -48,7 +50,9 @@ def install(monkeypatch):
         def start(command, **_):
             commands.append(" ".join(command))
             if "-r" in command:
-                left_out = {*install_gpu.LOCK.read_text().split()} - {*Path(command[-1]).read_text().split()}
+                pins = Path(command[-1]).read_text().split()
+                assert [pin for pin in pins if pin.startswith("nvidia-cublas")] == [SOUND_CUBLAS]
+                left_out = {pin for pin in install_gpu.LOCK.read_text().split() if "cublas" not in pin} - {*pins}
                 commands.append(f"left out {len(left_out)}")
                 assert EXTENSION in left_out and all(pin.startswith("transformer-engine") for pin in left_out)
             return SimpleNamespace(returncode=int(failing in commands[-1] and EXTENSION not in " ".join(commands)))
