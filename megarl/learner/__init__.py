@@ -5,6 +5,7 @@ prepares torch for machines without a GPU.
 """
 
 import logging
+import os
 import warnings
 
 from megarl.learner import cpu
@@ -16,6 +17,7 @@ for message in (
     ".*Apex.*not installed",  # optional; torch has replacements
     ".*CUDA_DEVICE_MAX_CONNECTIONS",  # of no use without a GPU; the launcher sets it
     "SequentialMLP is deprecated",  # megarl's own layers have no other experts
+    "`sequence_parallel` is set to `True`, but tensor model parallel size is 1",  # of experts that aren't sharded
     ".*full scope is deprecated",
     ".*is experimental and still under active development",
     r".*The \.grad attribute of a Tensor that is not a leaf",
@@ -23,5 +25,7 @@ for message in (
     r"barrier\(\): using the device under current context",  # which is the rank's own
 ):
     warnings.filterwarnings("ignore", message=message)
+# flash-linear-attention would prefer TileLang, which vLLM brings, to the Triton kernels that megarl is tested with.
+os.environ.setdefault("FLA_DISABLE_BACKEND_DISPATCH", "1")
 check_libraries(*LEARNER)
 cpu.install()

@@ -20,6 +20,7 @@ from megatron.core.transformer.moe import moe_utils
 from torch import Tensor
 
 from megarl.ops import delta_rule
+from megarl.ops.fla_tuning import tune_for_two_lengths
 from megarl.ops.implementation import uses_recurrent_kernels
 from megarl.runtime.patches import original, patch, patched
 
@@ -68,6 +69,8 @@ def _unless_alone(collective: Callable[..., Any], output: Tensor, source: Tensor
 def choose_delta_rule_by_tensor() -> None:
     """Let Megatron's gated delta net run without flash-linear-attention: on CPUs, and in fp32, which those kernels
     would multiply in TF32. Megatron's own fallback refuses packed sequences."""
+    if original(common, "HAVE_FLA"):
+        tune_for_two_lengths()
     for module, name in ((common, "l2norm"), (gdn, "causal_conv1d"), (gdn, "chunk_gated_delta_rule")):
         patch(module, name, partial(_kernel_or_torch, original(module, name), getattr(delta_rule, name)))
     patch(common, "HAVE_FLA", True)

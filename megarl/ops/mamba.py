@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from megarl.ops.delta_rule import CHUNK, causal_conv1d, scan_each_sequence
+from megarl.ops.fla_tuning import tune_for_two_lengths
 from megarl.ops.implementation import uses_recurrent_kernels
 from megarl.ops.recurrent_tree import Packing, run_recurrent
 
@@ -84,6 +85,7 @@ def _kernels() -> tuple[Callable[..., Any], Callable[..., Any]] | None:
         from fla.ops.simple_gla import chunk_simple_gla as simple_gla
     except ImportError:
         return None
+    tune_for_two_lengths()
     return convolution, simple_gla
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol
 
 import torch
@@ -18,6 +19,7 @@ from megarl.ops.regather import add_rows
 # As in flash-linear-attention: (*inputs, cu_seqlens, cu_seqlens_cpu, initial_state, output_final_state) -> (output,
 # each sequence's final state or None).
 Kernel = Callable[..., tuple[Tensor, Tensor | None]]
+MAX_SCANS = 65535  # sequences times heads in a call: the kernels launch them along a short dimension of CUDA's grid
 
 
 @dataclass(frozen=True)
@@ -53,12 +55,38 @@ def run_recurrent(
 
     Without `packed`, each row is a sequence. `width` is that of a convolution; None stands for a scan.
     """
+    if width is None:
+        kernel = partial(_in_parts, kernel, len(streams))
     if packed is None:
         return kernel(*streams, *parameters, cu_seqlens=None)[0]
     if packed.prefix is None:  # with the copy on the host, the kernels don't wait for the device
         return kernel(*streams, *parameters, cu_seqlens=packed.cu_seqlens_q, cu_seqlens_cpu=packed.ends)[0]
     calls = packed.path_calls(width)
     return _AlongPaths.apply(kernel, calls, len(streams), *(stream[0] for stream in streams), *parameters)[None]
+
+
+def _in_parts(kernel: Kernel, streams: int, *inputs: Tensor, **options: Any) -> tuple[Tensor, Tensor | None]:
+    """Call a scan, whose first inputs are `streams` [B, T, heads, ...], on as many sequences at a time as it takes."""
+    ends = options.get("cu_seqlens_cpu")
+    count = len(inputs[0]) if ends is None else len(ends) - 1
+    most = MAX_SCANS // max(1, *(x.size(2) for x in inputs[:streams]))
+    if count <= most:
+        return kernel(*inputs, **options)
+    outputs, states = [], []
+    for first in range(0, count, most):
+        last, of_part = min(first + most, count), dict(options)
+        if ends is None:
+            part = [x[first:last] for x in inputs[:streams]]
+        else:
+            start, end = int(ends[first]), int(ends[last])
+            part = [x[:, start:end] for x in inputs[:streams]]
+            of_part |= {name: options[name][first : last + 1] - start for name in ("cu_seqlens", "cu_seqlens_cpu")}
+        if options.get("initial_state") is not None:
+            of_part["initial_state"] = options["initial_state"][first:last]
+        output, state = kernel(*part, *inputs[streams:], **of_part)
+        outputs.append(output)
+        states += [] if state is None else [state]
+    return torch.cat(outputs, dim=0 if ends is None else 1), torch.cat(states) if states else None
 
 
 class _AlongPaths(torch.autograd.Function):

@@ -5,7 +5,7 @@ ops/delta_rule.py and ops/mamba.py compute their values on the host. They alloca
 
 import sys
 from functools import partial
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import torch
 
@@ -61,6 +61,7 @@ def _scan(name, function, kept, scratch, streams, initial_state=None, output_fin
     check(streams[0].dtype == k.dtype == v.dtype and g.dtype is torch.float32, "q, k, v need one dtype, and g float32")
     ends = _on_host(boundaries["cu_seqlens"], v, boundaries.get("cu_seqlens_cpu"))
     lengths = [v.size(1)] * len(v) if ends is None else ends.diff().tolist()
+    check(len(lengths) * v.size(2) <= 65535, "sequences times heads exceed a dimension of CUDA's grid")
     state = (len(lengths), *k.shape[2:], v.size(3)), torch.float32
     check(initial_state is None or (initial_state.shape, initial_state.dtype) == state, "one fp32 state per sequence")
 
@@ -98,3 +99,7 @@ def install():
     for place, function in kernels.items():
         sys.modules[f"fla.{place}"] = module = ModuleType(f"fla.{place}")
         setattr(module, function.__name__, function)
+    sys.modules["fla.modules.conv.triton.kernels"] = ModuleType("fla.modules.conv.triton.kernels")
+    for place, name in (("conv.triton.kernels", "causal_conv1d"), ("l2norm", "l2norm")):  # for ops/fla_tuning.py
+        for direction in ("fwd", "bwd"):
+            setattr(sys.modules[f"fla.modules.{place}"], f"{name}_{direction}_kernel", SimpleNamespace(run=print))
