@@ -1,9 +1,12 @@
-"""Check in every step that each engine computes the learner's policy: compare log-probs of the same tokens."""
+"""Check in every step that each engine computes the learner's policy: compare log-probs of the same tokens.
+
+The same passes give the entropies that sampler_check.py needs.
+"""
 
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Set
 from itertools import groupby
 from operator import attrgetter
@@ -22,7 +25,6 @@ from megarl.config.rollout import used_temperature
 from megarl.data.batches.batching import Plan, RankBatch, Update
 from megarl.data.batches.samples import SelectedSamples
 from megarl.learner.learner import Learner
-from megarl.learner.mesh import Mesh
 from megarl.learner.mismatch_limits import (
     Mismatch,
     MismatchCheck,
@@ -31,11 +33,13 @@ from megarl.learner.mismatch_limits import (
     mismatch_limit,
     raise_on_mismatch,
 )
+from megarl.learner.sampler_check import Draws, surprisal_cap
 from megarl.learner.scatter import scatter
 from megarl.types import Metrics, Rollout, Sample, SampleGroup
 
 PROBE_GROUPS = 64  # groups of an evaluation that the learner scores
 PROBE_TOKENS = 256  # each engine is judged on at least this many tokens, if it generated so many in the step
+FIRST_STEP_TOKENS = 4096  # in its place for the check of the sampler, in a run's first step
 
 
 def step_mismatch_metrics(
@@ -88,9 +92,11 @@ class Differences:
     Every method is collective. Only rank 0 has the samples.
     """
 
-    def __init__(self, mesh: Mesh) -> None:
-        """Start with no recorded log-prob differences."""
-        self._mesh = mesh
+    def __init__(self, learner: Learner, drawn_ids: Set[int] = frozenset()) -> None:
+        """Start with no recorded log-prob differences. `drawn_ids`: id() of the samples to check the sampler on."""
+        self._mesh, self._drawn_ids = learner.mesh, drawn_ids
+        self.cap = surprisal_cap(learner.arch.vocab_size)
+        self._draws: dict[int, tuple[int, Draws]] = {}  # by id() of the Sample: its engine, and its tokens' sums
         self._by_sample: dict[int, _SampleDifference] = {}  # by id() of the Sample
         self._has_diverged = False  # whether some log-prob of the learner was NaN or Inf
 
@@ -129,13 +135,39 @@ class Differences:
                 prompt_id = id(kept.prompt(number))
                 self._by_sample[id(sample)] = _SampleDifference(sample.engine, prompt_id, total, int(tokens))
 
+    def add_draws(
+        self, kept: SelectedSamples | None, count: int, numbers: Tensor, batch: Batch, entropy: Tensor
+    ) -> None:
+        """Record on rank 0 how far -log p of each drawn sample is from the learner's `entropy`. Otherwise as `add`."""
+        assert batch.rollout_logprobs is not None
+        rows = torch.zeros(count, 3, dtype=torch.float64)  # per sample: the fields of Draws
+        if self._mesh.reports:
+            differences = (-batch.rollout_logprobs.double()).clamp(max=self.cap) - entropy
+            columns = (torch.ones_like(differences), differences, differences.square())
+            rows[numbers] = torch.stack([batch.of_sequences(x.where(batch.mask > 0, 0.0)) for x in columns], dim=1)
+        self._mesh.sum(rows)
+        if not kept:
+            return
+        for number, (tokens, difference, squares) in enumerate(rows.tolist()):
+            if tokens and id(kept.sample(number)) in self._drawn_ids:
+                sample = kept.sample(number)
+                self._draws[id(sample)] = sample.engine, Draws(int(tokens), difference, squares)
+
+    def draws_of_engines(self) -> dict[int, Draws]:
+        """Return on all ranks the sums over each engine's drawn samples. Collective."""
+        totals = defaultdict[int, Draws](Draws)
+        for engine, draws in self._draws.values():
+            totals[engine] += draws
+        return self._mesh.broadcast(totals)
+
     def score(self, learner: Learner, kept: SelectedSamples | None) -> None:
         """Scatter rank 0's samples, run the policy on them, and record their log-prob differences. Collective."""
         rank_batch = scatter(learner, kept)
         if len(rank_batch.plan):
             numbers = rank_batch.plan.numbers(rank_batch.rank)
-            logprobs, _ = learner.score(rank_batch.whole())
+            logprobs, entropy = learner.score(rank_batch.whole())
             self.add(kept, len(rank_batch.plan), numbers, rank_batch.batch, logprobs, None)
+            self.add_draws(kept, len(rank_batch.plan), numbers, rank_batch.batch, entropy)
 
     def of_engines(self) -> dict[int, Mismatch]:
         """Return on all ranks each engine's mismatch, averaged over the tokens of its recorded samples. Collective.
@@ -159,7 +191,7 @@ class Probe:
 
     Only responses by the current weights are compared: those of the rollout's probe, and the first PROBE_TOKENS of each
     engine. They include responses that the recipe may not learn from, because an engine that serves nonsense answers
-    everything wrongly, and most recipes skip such groups.
+    everything wrongly, and most recipes skip such groups. The sampler is judged on the probe and on `_drawn_samples`.
 
     With the step's `batch` and `plan`, the probe also uses all log-probs that the step computes before its weights
     change, scores none of those a second time, and judges in `complete`. Collective; only rank 0 has rollout and batch.
@@ -185,19 +217,25 @@ class Probe:
         self._plan = plan  # None once `complete` has been called
         self._judge = judge
         self._version = step if config.schedule.max_staleness else None  # None: all samples are by the current weights
-        self._sample_differences = Differences(learner.mesh)
-        self._probe_differences = Differences(learner.mesh)
         # The rank's batch before and after `Learner.annotate`.
         self._scored_batches: tuple[RankBatch, RankBatch] | None = None
         self.metrics: Metrics = {}
         to_score_now: SelectedSamples | None = None
         deferred_ids: set[int] = set()  # id() of the samples whose log-probs the first update will compute
+        drawn_ids: set[int] = set()
         if rollout:
             # An update doesn't run the responses that it rejects for their mismatch.
             if batch and plan and learner.recipe.rejection == "none":
                 update_samples = [batch.sample(i) for i in _first_update_sequences(plan)]
                 deferred_ids = {id(sample) for sample in update_samples if _is_comparable(sample, self._version)}
-            to_score_now = _samples_to_score(_first_samples_of_engines(rollout, self._version), without=deferred_ids)
+            if not is_truncated(config.rollout):
+                budget = FIRST_STEP_TOKENS if step == 0 else PROBE_TOKENS
+                drawn_ids = _drawn_samples(rollout, self._version, deferred_ids, budget)
+            first_samples = _first_samples_of_engines(rollout, self._version, drawn_ids)
+            to_score_now = _samples_to_score(first_samples, without=deferred_ids)
+        probe_ids = {id(sample) for group in rollout.probe for sample in group.samples} if rollout else set()
+        self._sample_differences = Differences(learner, drawn_ids)
+        self._probe_differences = Differences(learner, probe_ids)
         self._sample_differences.score(learner, to_score_now)
         has_probe, has_deferred = learner.mesh.broadcast((bool(rollout and rollout.probe), bool(deferred_ids)))
         if has_probe:
@@ -232,6 +270,11 @@ class Probe:
             minibatch = update.minibatch
             assert minibatch.numbers is not None
             differences.add(self._batch, len(plan), minibatch.numbers, minibatch.batch, update.logprobs, self._version)
+        if update:
+            assert update.minibatch.numbers is not None
+            differences.add_draws(
+                self._batch, len(plan), update.minibatch.numbers, update.minibatch.batch, update.entropy
+            )
         self._judge_engines()
         return update
 
@@ -253,6 +296,10 @@ class Probe:
                 is_worse = engine not in probe_mismatches or mismatch.exceeds(probe_mismatches[engine].mean)
             if is_worse:
                 worst[engine] = mismatch
+        of_samples, of_probe = self._sample_differences.draws_of_engines(), self._probe_differences.draws_of_engines()
+        for engine, mismatch in worst.items():
+            draws = of_samples[engine] + of_probe[engine]
+            worst[engine] = mismatch._replace(draws=draws, cap=self._sample_differences.cap)
         self._judge(worst, mismatch_limit(self._config))
         reported = list((probe_mismatches or sample_mismatches).values())
         if reported:
@@ -269,18 +316,48 @@ def _is_comparable(sample: Sample, version: int | None) -> bool:
     return not sample.added and (version is None or bool((sample.weight_versions == version).all()))
 
 
-def _first_samples_of_engines(rollout: Rollout, version: int | None) -> list[SampleGroup]:
+def _in_random_order(rollout: Rollout) -> list[SampleGroup]:
+    """Return all groups, replaced ones too, with all their samples, in an order that doesn't depend on any reward."""
+    groups = [
+        SampleGroup(group.prompt, sorted([*group.samples, *group.unused], key=attrgetter("added", "index")))
+        for group in (*rollout.groups, *rollout.replaced)
+        if group.samples
+    ]
+    return sorted(groups, key=lambda group: group.samples[0].seed or 0)  # seeds are hashes
+
+
+def _drawn_samples(rollout: Rollout, version: int | None, free_ids: Set[int], budget: int) -> set[int]:
+    """Return id() of the samples on which the engines' samplers are judged.
+
+    Whether a sample is taken must not depend on its own tokens. So each engine's are taken in a random order, until
+    those that need a pass of their own, as they aren't in `free_ids`, have `budget` tokens. None is taken if some are
+    by older weights, because the others may be those that have finished early. A sample without a seed wasn't drawn.
+    """
+    groups = _in_random_order(rollout)
+    samples = [sample for group in groups for sample in group.samples if sample.seed is not None and not sample.added]
+    if not all(_is_comparable(sample, version) for sample in samples):
+        return set()
+    costs, chosen_ids = Counter[int](), set()
+    for sample in samples:
+        if costs[sample.engine] < budget:
+            chosen_ids.add(id(sample))
+            costs[sample.engine] += 0 if id(sample) in free_ids else sample.sampled_tokens
+    return chosen_ids
+
+
+def _first_samples_of_engines(rollout: Rollout, version: int | None, drawn_ids: Set[int]) -> list[SampleGroup]:
     """Return each engine's first samples by this weight version, group by group, until the engine has PROBE_TOKENS.
 
-    Replaced groups count too. Every sample whose rollout log-probs aren't finite is included as well.
+    The samples whose id() is in `drawn_ids`, and those whose rollout log-probs aren't finite, are included as well.
     """
     tokens_by_engine = Counter[int]()
     chosen_groups = []
-    for group in (*rollout.groups, *rollout.replaced):
+    for group in _in_random_order(rollout):
         chosen_samples = [
             sample
             for sample in group.samples
             if (tokens_by_engine[sample.engine] < PROBE_TOKENS and _is_comparable(sample, version))
+            or id(sample) in drawn_ids
             or not np.isfinite(sample.rollout_logprobs).all()
         ]
         for sample in chosen_samples:
@@ -321,7 +398,7 @@ def probe_policy(
         }
         kept = _samples_to_score(groups, too_long)
     rank_batch = scatter(learner, kept)
-    differences = Differences(learner.mesh)
+    differences = Differences(learner)
     logprobs, entropy = learner.score(rank_batch.whole())
     differences.add(
         kept, len(rank_batch.plan), rank_batch.plan.numbers(rank_batch.rank), rank_batch.batch, logprobs, None

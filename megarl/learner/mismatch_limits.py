@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from megarl.config import Config
 from megarl.config.rollout import EvalConfig, RolloutConfig, used_temperature
+from megarl.learner.sampler_check import Draws
 from megarl.types import UntrustedSamplesError
 
 # Limits of the mean |log-prob difference|, by precision. Rounding exceeds them only in a few responses, such as those
@@ -26,6 +27,8 @@ class Mismatch(NamedTuple):
     mean: float  # |difference| per token; infinite if one of the engine's log-probs isn't finite
     tokens: int  # how many tokens were compared
     prompts: int  # how many distinct prompts those tokens answer
+    draws: Draws = Draws()  # the tokens on which the engine's sampler may be judged
+    cap: float = 1.0  # of their -log p
 
     def exceeds(self, limit: float) -> bool:
         """Return whether the mean log-prob difference is above `limit`, or is NaN or Inf."""

@@ -10,17 +10,22 @@ has no episodes and its engine has just received fresh weights.
 
 No probe averages out a router's near-tie in a token that all prompts share, such as one of a system prompt. So the
 learner first scores a MoE's samples again with such ties broken differently. If they agree then, the engine is right.
+
+An engine whose tokens don't follow its own log-probs (learner/sampler_check.py) is wrong without a larger probe, since
+that test already excludes chance. It may need many steps, so its second failure stops the run, however late.
 """
 
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 
 from megarl.config import Config
 from megarl.learner.agreement import Probe
 from megarl.learner.learner import Learner
 from megarl.learner.mismatch_limits import LIMIT_KEY, Mismatch, MismatchError, mismatch_limit
 from megarl.learner.modules.routing import other_ties
+from megarl.learner.sampler_check import WINDOW_TOKENS, Draws
 from megarl.loop.evidence import Evidence
 from megarl.loop.job import Job
 from megarl.rollout.engines.adapters import serves_adapters
@@ -47,6 +52,15 @@ class SuspectedMismatch(UntrustedSamplesError):
         self.of_engines, self.suspects = of_engines, suspects
 
 
+class BiasedSampler(SuspectedMismatch):
+    """The tokens of some engines don't follow the log-probs that those engines report."""
+
+    def __init__(self, of_engines: dict[int, Mismatch], biased: dict[int, Draws]) -> None:
+        super().__init__(of_engines, [*biased])
+        engine = self.suspects[0]
+        self.args = (f"the tokens of rollout engine {engine} don't follow its log-probs: {biased[engine]}",)
+
+
 class EngineGuard:
     """Decides whether to trust each engine's samples. Every method is collective, and all ranks decide alike."""
 
@@ -58,12 +72,15 @@ class EngineGuard:
         # Engine -> mean mismatch times prompts, summed over its latest consecutive checks above the limit
         self._tolerated: dict[int, float] = {}
         self._restarted: set[int] = set()  # engines that the guard has restarted, and that have passed no check since
+        self._draws = defaultdict[int, Draws](Draws)  # by engine: of the latest accepted steps
+        self._biased: set[int] = set()  # engines that have been restarted for their sampler
 
     def judge(self, of_engines: dict[int, Mismatch], limit: float) -> None:
         """Raise SuspectedMismatch if an engine's mismatch on a step's or an evaluation's samples exceeds the limit.
 
         An excess is accepted if the routers' near-ties explain it, or if a larger probe has cleared the engine and the
-        excess may be chance. Accepting the samples ends both allowances.
+        excess may be chance. Accepting the samples ends both allowances. Raises BiasedSampler if these samples, alone
+        or with those of the latest steps, show that an engine's tokens don't follow its log-probs.
         """
         over_limit = [
             engine
@@ -72,11 +89,28 @@ class EngineGuard:
         ]
         if suspects := [engine for engine in over_limit if not self._may_be_chance(engine, of_engines[engine], limit)]:
             raise SuspectedMismatch(of_engines, suspects)
+        self._judge_samplers(of_engines, limit)
         self._cleared = set()
         self._explained_by_ties = {}
         self._restarted -= of_engines.keys() - over_limit
         for engine, mismatch in of_engines.items():
             self._tolerated[engine] = self._accumulated_mismatch(engine, mismatch) if engine in over_limit else 0
+
+    def _judge_samplers(self, of_engines: dict[int, Mismatch], limit: float) -> None:
+        """Raise BiasedSampler, or add the engines' draws to their earlier ones."""
+        totals, biased = {}, {}
+        for engine, mismatch in of_engines.items():
+            if mismatch.draws.tokens:
+                # The entropy is the learner's, so it may differ from the engine's about as much as the log-probs do.
+                draws = mismatch.draws.allowing(max(limit, 2 * mismatch.mean))
+                totals[engine] = self._draws[engine] + draws
+                for tested in (totals[engine], draws):
+                    if tested.is_biased(mismatch.cap):
+                        biased[engine] = tested
+        if biased:
+            raise BiasedSampler(of_engines, biased)
+        for engine, total in totals.items():
+            self._draws[engine] = total if total.tokens < WINDOW_TOKENS else Draws()
 
     def resolve(self, suspicion: SuspectedMismatch, learner: Learner, rollout: Rollout | None) -> None:
         """Discard the suspect engines' samples, find out which engines are wrong, and prepare to sample again.
@@ -86,9 +120,15 @@ class EngineGuard:
         """
         job, mismatches = self._job, suspicion.of_engines
         limit = mismatch_limit(job.config)
-        finding = self._describe_mismatch(suspicion.suspects, mismatches, limit)
+        is_biased = isinstance(suspicion, BiasedSampler)
+        finding = str(suspicion) if is_biased else self._describe_mismatch(suspicion.suspects, mismatches, limit)
         replay_hint = self._evidence.keep(rollout, finding, spare=False)
         self._source.discard({*suspicion.suspects}, job.done)
+        if is_biased:
+            self._evidence.confirm(finding)
+            self._restart_sampler_or_end_run(suspicion.suspects, finding)
+            self._source.prefetch(job.done)
+            return
 
         # 1. A suspect is right if the routers' near-ties explain its mismatch.
         agreeing = self._rescore_with_other_ties(suspicion, learner, rollout, limit)
@@ -121,6 +161,21 @@ class EngineGuard:
         else:
             job.log.say(f"{finding}, which is within the limit; the samples are generated again")
         self._source.prefetch(job.done)
+
+    def _restart_sampler_or_end_run(self, biased: list[int], finding: str) -> None:
+        """Log an alarm and restart the one engine with a biased sampler, or end the run by raising MismatchError."""
+        engine = biased[0]
+        if len(biased) > 1 or engine in self._biased:
+            cause = "several engines are wrong" if len(biased) > 1 else "a restart has not helped"
+            self._job.store.commit(wait=True)
+            raise MismatchError(
+                f"{finding}; {cause}. vLLM's sampler is biased: try rollout.speculative_tokens=0, remove vLLM's "
+                f"plugins and rollout.vllm, and test the GPUs (a higher {LIMIT_KEY} allows such a difference)"
+            )
+        self._job.log.say(alarm(CORRECTED, f"{finding}; its samples are discarded, and engine {engine} is restarted"))
+        self._biased.add(engine)
+        self._draws[engine] = Draws()
+        self._source.restart(engine, "stopped for its biased sampler")
 
     def _restart_or_end_run(self, wrong: list[int], finding: str, replay_hint: str) -> None:
         """Log an alarm and restart the one wrong engine, or end the run by raising MismatchError.
