@@ -131,7 +131,7 @@ class LearnerConfig(Section):
         "own, varlen: torch's FlashAttention, masked: dense masks",
     )
     gradient_check: Changeable[bool] = Field(
-        True, description="check the backward pass by finite differences, at every start on GPUs and in a rehearsal"
+        True, description="check layers, reductions and the whole gradient, at every start on GPUs and in a rehearsal"
     )
     overlap_grad_reduce: Changeable[bool] = Field(
         False, description="overlap gradient reduction with the backward pass"

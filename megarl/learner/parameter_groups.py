@@ -103,8 +103,8 @@ def parameter_groups(model: Trainable, mesh: Mesh) -> dict[str, ParameterGroup]:
     """
     is_tied = model.module.chunks[0].share_embeddings_and_output_weights
     members: dict[str, list[_Shard]] = defaultdict(list)
-    for name, param, shards in _owned_shards(model, mesh):
-        kind = _kind_of(name.replace("/", "."), param)
+    for name, param, shards in owned_shards(model, mesh):
+        kind = kind_of(name.replace("/", "."), param)
         members["embedding" if kind == "output layer" and is_tied else kind] += shards
         if mesh.pp_size > 1 and "decoder" in name:
             members[f"pipeline stage {mesh.pp_rank}"] += shards
@@ -121,7 +121,7 @@ def dithered(model: Trainable, mesh: Mesh) -> Iterator[None]:
     """
     adapters = {adapter.b: adapter for name, adapter in model.module.adapters.items() if TOKEN_ROWS not in name}
     amplitudes: list[tuple[_Shard, float | None]] = []  # None: relative to each weight
-    for name, param, shards in _owned_shards(model, mesh):
+    for name, param, shards in owned_shards(model, mesh):
         if param in adapters:
             amplitude = 3 * _ADAPTER_OUTPUT / param.size(-1) ** 0.5 / adapters[param].scale
             amplitudes += [(shard, amplitude) for shard in shards]
@@ -137,7 +137,7 @@ def dithered(model: Trainable, mesh: Mesh) -> Iterator[None]:
         yield
 
 
-def _owned_shards(model: Trainable, mesh: Mesh) -> Iterator[tuple[str, Tensor, list[_Shard]]]:
+def owned_shards(model: Trainable, mesh: Mesh) -> Iterator[tuple[str, Tensor, list[_Shard]]]:
     """Yield each parameter of which this rank's optimizer owns a part: its name, itself, and that part in pieces."""
     owners = {param: part for part in parts_of(model.optimizer) for param in part.model_param_gbuf_map}
     size = max(sum(map(Tensor.numel, model.module.parameters())) // _PIECES, _SMALLEST_PIECE)
@@ -151,7 +151,7 @@ def _owned_shards(model: Trainable, mesh: Mesh) -> Iterator[tuple[str, Tensor, l
             yield name, param, [_Shard(weight[piece], gradient[piece], piece.start, is_counted) for piece in pieces]
 
 
-def _kind_of(name: str, param: Tensor) -> str:
+def kind_of(name: str, param: Tensor) -> str:
     if param.dim() == 1:
         return "norms" if "norm" in name else "biases"
     return next(kind for kind, words in _KINDS.items() if any(word in name for word in words))

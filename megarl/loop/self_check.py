@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import random
 import socket
 
@@ -10,10 +9,11 @@ from megarl.data.tokenizer import load_tokenizer
 from megarl.learner.gradient_check import TOKENS, GradientCheck, check_gradient
 from megarl.learner.learner import Learner
 from megarl.loop.job import Job
-from megarl.runtime.log import ADVICE, CORRECTED, alarm, lasting_alarm
+from megarl.runtime.log import CORRECTED, lasting_alarm
 from megarl.runtime.phases import phase
 from megarl.types import GuardError
 
+_SHOWN = 3  # findings in a message
 # A trained model's loss is smoother on text than on random tokens.
 _SENTENCES = (
     "A train covers {0} km before noon and {1} km after it, so {0}+{1}={2} km in all.",
@@ -26,7 +26,7 @@ _SENTENCES = (
 
 
 class WrongGradient(GuardError):
-    """Two batches, at several step sizes each, have shown a gross error of the gradient."""
+    """Two texts have shown the same fault of the gradient."""
 
 
 def check_learner(job: Job, learner: Learner, *, on_any_device: bool = False) -> None:
@@ -39,28 +39,16 @@ def check_learner(job: Job, learner: Learner, *, on_any_device: bool = False) ->
     with phase("gradient_check") as checking:
         texts = mesh.broadcast(trial_texts(job.config.model.path) if mesh.rank == 0 else None)
         check = check_gradient(learner, texts)
-        is_only_in_fp8 = job.config.model.precision == "fp8" and bool(check.wrong)
-        is_only_in_fp8 = is_only_in_fp8 and not check_gradient(learner, texts, in_bf16=True).wrong
-    if check.without_gradient:
-        groups = ", ".join(check.without_gradient)
-        log.say(alarm(ADVICE, f"in the gradient check, no gradient reaches {groups}; such parameters can't learn"))
     if not check.wrong:
         log.say(f"gradient check: {_summary(check)} ({checking.seconds:.0f} s)")
         return
     hosts = [*dict.fromkeys(mesh.gather(socket.gethostname()))]
     place = hosts[0] if len(hosts) == 1 else f"the {len(hosts)} hosts from {hosts[0]} to {hosts[-1]}"
-    failure = f"the gradient check failed on {place}: measured / predicted change of the loss is {_listed(check.wrong)}"
-    if not is_only_in_fp8:
-        raise WrongGradient(
-            f"{failure}, so the backward pass is wrong; try other GPUs, or learner.attention_backend=masked "
-            "(learner.gradient_check=false skips this check)"
-        )
-    log.say(
-        alarm(
-            ADVICE,
-            f"{failure} in FP8, which bf16 does not confirm; if the run doesn't learn, use model.precision=bf16 in "
-            "a new stage (run.init_from)",
-        )
+    findings = "; ".join(check.wrong[:_SHOWN]) + f"; and {len(check.wrong) - _SHOWN} more" * (len(check.wrong) > _SHOWN)
+    other = "model.precision=bf16" if job.config.model.precision == "fp8" else "learner.attention_backend=masked"
+    raise WrongGradient(
+        f"the gradient check failed on {place}: {findings}. Try other GPUs, or {other} "
+        "(learner.gradient_check=false skips this check)"
     )
 
 
@@ -81,9 +69,15 @@ def _summary(check: GradientCheck) -> str:
     if ratios := check.passed.values():
         parts.append(f"{len(ratios)} groups of parameters pass, with ratios of {min(ratios):.2f} to {max(ratios):.2f}")
     if check.inconclusive:
-        parts.append(f"inconclusive, with a ratio of {_listed(check.inconclusive)}")
-    return "; ".join(parts) or "inconclusive, as the loss is NaN or Inf, or has no gradient"
-
-
-def _listed(ratios: dict[str, float]) -> str:
-    return ", ".join(f"{'NaN' if math.isnan(ratio) else f'{ratio:.2f}'} for {name}" for name, ratio in ratios.items())
+        ratios_of_groups = ", ".join(f"{ratio:.2f} for {name}" for name, ratio in check.inconclusive.items())
+        parts.append(f"inconclusive, with a ratio of {ratios_of_groups}")
+    if not check.closest:
+        return "inconclusive, as the loss is NaN or Inf"
+    if check.unconfirmed:
+        parts.append(f"on one of two texts, {check.unconfirmed[0]}")
+    else:
+        share = max(error.size / error.limit for error in check.closest.values())
+        parts.append(f"the comparisons reach {share:.0%} of their limits")
+    if "layers" not in check.closest:
+        parts.append("layers are not compared, for lack of GPU memory")
+    return "; ".join(parts)

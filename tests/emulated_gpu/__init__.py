@@ -67,9 +67,11 @@ def install(values: bool = True, alone: bool = False) -> None:
 
 
 def without_kernel_check() -> None:
-    """Let every kernel pass its start-up check, which has nothing to compare without values."""
-    from megarl.learner import safe_kernels
+    """Let every kernel and gradient pass its start-up check, which has nothing to compare without values."""
+    from megarl.learner import gradient_check, safe_kernels
 
+    gradient_check._confirm = lambda *_: None
+    gradient_check._Loss.missing_gradient = lambda _: {}
     safe_kernels.fault_of = lambda *_: None
 
 

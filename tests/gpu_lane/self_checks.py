@@ -5,6 +5,7 @@ import itertools
 import json
 import signal
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,12 +16,17 @@ from emulated_gpu.replay import first_fault
 from emulated_gpu.te import gemm
 from lane_cases import Case
 from megatron.core.distributed import param_and_grad_buffer
+from megatron.core.fusions import fused_bias_swiglu
 from megatron.core.pipeline_parallel.p2p_communication import P2PCommunicator
+from megatron.core.tensor_parallel import mappings
 from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
+from megatron.core.transformer.mlp import MLP
 
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
+from megarl.learner.modules import layers
 from megarl.learner.modules.experts import GroupedProduct
+from megarl.learner.trainable import Trainable
 from megarl.loop import self_check
 from megarl.models.family import read_hf_config
 from megarl.ops import kernels
@@ -68,7 +74,7 @@ def change(owner, name, changed):
     setattr(owner, name, lambda *args, **kwargs: changed(function(*args, **kwargs), *args, **kwargs))
 
 
-# The faults. They leave the forward pass right.
+# The faults. Unless they say otherwise, they leave the forward pass right.
 
 
 def softmax_statistics_in_another_layout(mesh):
@@ -131,18 +137,6 @@ def experts_get_each_others_gradients(mesh):
     change(GroupedProduct, "backward", lambda gradients, *_: (*gradients[:2], *reversed(gradients[2:])))
 
 
-def fp8_weight_gradient_scaled_by_four(mesh):
-    right = gemm._gemm
-
-    def scaled(a, transa, b, transb, out, *rest):
-        before = out.clone() if rest[-1] else 0
-        right(a, transa, b, transb, out, *rest)
-        if gemm.is_quantized(a) and transb:
-            out.add_(out - before, alpha=3)
-
-    gemm._gemm = scaled
-
-
 def norm_gradient_of_the_next_token(mesh):
     change(extension, "rmsnorm_bwd", lambda result, *_: [result[0].roll(1, 0), result[1]])
 
@@ -185,6 +179,111 @@ def pipeline_sends_the_next_tokens_gradient(mesh):
         return right(self, tensor_send_prev=rolled, **others)
 
     P2PCommunicator._communicate = communicate
+
+
+def with_backward_of(forward, other):
+    """Return `forward`'s values, with the gradient of `other`."""
+    return forward.detach() + (other - other.detach())
+
+
+def rope_turns_the_wrong_way(mesh):
+    """In Transformer Engine's kernel, and in megarl's own layers, which the reference has too."""
+    backward, rotate = extension.fused_rope_backward, layers._rotate
+    extension.fused_rope_backward = lambda gradient, angles, *rest: backward(gradient, -angles, *rest)
+    layers._rotate = lambda x, places, rates: with_backward_of(rotate(x, places, rates), rotate(x, -places, rates))
+
+
+def fused_rope_turns_the_wrong_way(mesh):
+    backward = extension.fused_rope_backward
+    extension.fused_rope_backward = lambda gradient, angles, *rest: backward(gradient, -angles, *rest)
+
+
+def fused_rope_has_other_angles(mesh):
+    """Forward and backward alike, so finite differences agree."""
+    forward, backward = extension.fused_rope_forward, extension.fused_rope_backward
+    extension.fused_rope_forward = lambda x, angles, *rest: forward(x, angles / 2, *rest)
+    extension.fused_rope_backward = lambda gradient, angles, *rest: backward(gradient, angles / 2, *rest)
+
+
+def silus_derivative_lacks_a_term(mesh):
+    def backward(gradient, features):
+        gate, up = features.chunk(2, -1)
+        return torch.cat([gradient * gate.sigmoid() * up, gradient * torch.nn.functional.silu(gate)], -1)
+
+    fused_bias_swiglu.swiglu_back = backward
+
+
+def mlps_get_the_previous_micro_batchs_gradient(mesh):
+    previous = {}
+
+    def swapped(mlp, gradient):
+        old, previous[mlp] = previous.get(mlp, gradient), gradient.clone()
+        return torch.cat([old[: len(gradient)], gradient[len(old) :]])
+
+    def watched(output, mlp, *_, **__):
+        if output[0].requires_grad:
+            output[0].register_hook(partial(swapped, mlp))
+        return output
+
+    change(MLP, "forward", watched)
+    change(Trainable, "zero_grad", lambda *_: previous.clear())
+
+
+def weight_gradients_times(factor, only_in_fp8):
+    right = gemm._gemm
+
+    def scaled(a, transa, b, transb, out, *rest):
+        before = out.clone() if rest[-1] else 0
+        right(a, transa, b, transb, out, *rest)
+        if transb and (gemm.is_quantized(a) or not only_in_fp8):
+            out.add_(out - before, alpha=factor - 1)
+
+    gemm._gemm = scaled
+
+
+def fp8_weight_gradient_scaled_by_four(mesh):
+    weight_gradients_times(4, only_in_fp8=True)
+
+
+def fp8_weight_gradient_negated(mesh):
+    weight_gradients_times(-1, only_in_fp8=True)
+
+
+def matrices_get_no_gradient(mesh):
+    weight_gradients_times(0, only_in_fp8=False)
+
+
+def final_norm_gets_no_gradient(mesh):
+    def cut(_, learner, *__):
+        learner.policy.module.chunks[-1].decoder.final_layernorm.weight.register_hook(torch.zeros_like)
+
+    change(Learner, "__init__", cut)
+
+
+def weight_gradients_too_large_on_the_last_rank(mesh):
+    if mesh.rank == mesh.world_size - 1:
+        weight_gradients_times(1.2, only_in_fp8=False)
+
+
+def tied_embeddings_not_reduced(mesh):
+    module = importlib.import_module("megatron.core.distributed.finalize_model_grads")
+    module._allreduce_word_embedding_grads = lambda *_, **__: None
+
+
+def norms_not_marked_as_partial(mesh):
+    """The reductions do as the marks say, so only the copies show it."""
+
+    def unmark(_, learner, *__):
+        for param in learner.policy.module.chunks[-1].decoder.final_layernorm.parameters():
+            param.sequence_parallel = False
+
+    change(Learner, "__init__", unmark)
+
+
+def experts_gradients_return_to_the_wrong_replica(mesh):
+    change(
+        mappings._AllToAll, "backward", lambda result, *_: (None, result[1].roll(len(result[1]) // 2, 0), *result[2:])
+    )
 
 
 def on_sm120_with_its_defect(mesh):

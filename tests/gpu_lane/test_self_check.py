@@ -10,6 +10,7 @@ PASSES = r"gradient check: \d+ groups of parameters pass"
 OWN_LAYERS = f"alarm: Transformer Engine's packed attention fails .* gradient differs .*attention_backend=.*\n{PASSES}"
 PLAIN_TORCH = f"fails its check on rank 0 .* gradient differs .*; using plain torch.*\n{PASSES}"
 STOPS = "WrongGradient: the gradient check failed on "
+LAYERS, SUMS = f"{STOPS}.*differs from the fp32 reference", f"{STOPS}.*reducing the gradient of"
 # The function in self_checks.py that plants a fault, a case, and what the run then says.
 NO_RECURRENT_TREES = f"alarm: on a prefix tree, a recurrent kernel .*share_prompts=false, which is slower\n{PASSES}"
 FAULTS = [
@@ -32,27 +33,30 @@ FAULTS = [
     ("final_states_get_no_gradient", "qwen3_5_text 1 share_prompts=auto", NO_RECURRENT_TREES),
     ("final_states_get_no_gradient", "nemotron_h 1 share_prompts=auto", NO_RECURRENT_TREES),
     ("loss_kernel_drops_the_entropy_term", "qwen2 1", f"alarm: the fused loss {PLAIN_TORCH}"),
-    ("experts_get_each_others_gradients", "qwen3_moe 1 unfused", f"{STOPS}.* for experts"),
-    (
-        "fp8_weight_gradient_scaled_by_four",
-        "qwen2 1 tensorwise",
-        "alarm: the gradient check failed .* bf16 does not confirm",
-    ),
-    ("norm_gradient_of_the_next_token", "trained 1", STOPS),
-    ("norm_gradient_of_the_next_token", "trained 1 lora", STOPS),
-    ("norm_gradient_of_the_next_token", "trained 1 blockwise", STOPS),
+    ("experts_get_each_others_gradients", "qwen3_moe 1 unfused", f"{STOPS}.*the fp32 gradient of layer 0"),
+    ("fp8_weight_gradient_scaled_by_four", "qwen2 1 tensorwise", f"{LAYERS}.*model.precision=bf16"),
+    ("fp8_weight_gradient_negated", "qwen2 1 blockwise", LAYERS),
+    ("matrices_get_no_gradient", "qwen2 1", f"{STOPS}.*no gradient reaches decoder.layers.0"),
+    ("final_norm_gets_no_gradient", "qwen2 1", f"{STOPS}.*no gradient reaches decoder.final_layernorm.weight"),
+    ("weight_gradients_too_large_on_the_last_rank", "qwen2 2", f"{STOPS}.* on rank 1 "),
+    ("norm_gradient_of_the_next_token", "qwen2 1", LAYERS),
+    ("norm_gradient_of_the_next_token", "trained 1", LAYERS),
+    ("norm_gradient_of_the_next_token", "trained 1 lora", LAYERS),
+    ("norm_gradient_of_the_next_token", "trained 1 blockwise", LAYERS),
+    ("fused_rope_turns_the_wrong_way", "qwen2 1", LAYERS),
+    ("rope_turns_the_wrong_way", "qwen2 1", f"{STOPS}.*the fp32 gradient of layer 0"),
+    ("fused_rope_has_other_angles", "qwen2 1", LAYERS),
+    ("silus_derivative_lacks_a_term", "qwen2 1", LAYERS),
+    ("mlps_get_the_previous_micro_batchs_gradient", "qwen2 1", f"{STOPS}.*the gradient of two micro-batches"),
+    ("experts_gradients_return_to_the_wrong_replica", "qwen3_moe 2 ep=2", STOPS),
     ("tp_sums_the_heads_gradient_twice", "qwen2 2 tp=2", STOPS),
-    ("gradients_averaged_over_ranks", "qwen2 2 cp=2", STOPS),
-    ("gradients_not_reduced_over_ranks", "qwen2 2", STOPS),
-    ("pipeline_sends_the_next_tokens_gradient", "trained 2 pp=2", f"{STOPS}.* for pipeline stage 0, so"),
-    # The limits that the manual states. In the first two, a rank's gradient lacks the other rank's tokens.
-    (
-        "tp_leaves_norms_gradients_unreduced",
-        "qwen2 2 tp=2",
-        rf"{PASSES}.*inconclusive, with a ratio of 2\.\d+ for norms",
-    ),
-    ("gradients_not_reduced_over_ranks", "qwen2 2 cp=2", PASSES),
-    ("norm_gradient_of_the_next_token", "qwen2 1", PASSES),  # in a random model, neighbours are too alike
+    ("gradients_averaged_over_ranks", "qwen2 2 cp=2", SUMS),
+    ("gradients_not_reduced_over_ranks", "qwen2 2", SUMS),
+    ("gradients_not_reduced_over_ranks", "qwen2 2 cp=2", SUMS),
+    ("tp_leaves_norms_gradients_unreduced", "qwen2 2 tp=2", SUMS),
+    ("tied_embeddings_not_reduced", "qwen3 2 pp=2", SUMS),
+    ("norms_not_marked_as_partial", "qwen2 2 tp=2", f"{STOPS}.*the ranks' gradients of decoder.final_layernorm"),
+    ("pipeline_sends_the_next_tokens_gradient", "trained 2 pp=2", f"{STOPS}.*measured / predicted"),
 ]
 HEALTHY = [
     "qwen2 2 tp=2 share_prompts=auto",
@@ -65,6 +69,9 @@ HEALTHY = [
     "qwen3_moe 1 expert_lora tensorwise",
     "qwen3 2 overlap gspo precision_aware_optimizer=true",
     "qwen3 2 cp=2",
+    "llama 4 pp=2 overlap",
+    "qwen3_moe 2 ep=2 tensorwise",
+    "gpt_oss 2 tp=2",
     "gpt_oss 2 cp=2 share_prompts=true",
     "deep 3 pp=3 vpp=2",
     "qwen3_moe 2 tp=2 ep=2 etp=1 balance optimizer_cpu_offload=true",
@@ -96,3 +103,5 @@ def test_a_healthy_learner_passes_and_is_left_as_it_was(lane, case):
     print(f"emulated {case}: {said}")
     assert re.search(PASSES, said) and not re.search("alarm|fails", said), said
     assert len(result["passed"]) > 2 * len(result["inconclusive"]), result
+    assert [*result["closest"]] == ["layers", "sums"], result
+    assert all(size < limit / 2 for size, limit, _ in result["closest"].values()), result

@@ -62,18 +62,41 @@ def test_a_right_gradient_in_fp32_has_a_ratio_of_one(mesh, settings):
 def test_a_nan_gradient_is_wrong_but_a_nan_loss_decides_nothing(mesh, monkeypatch):
     learner, check = checked(mesh)
     change_attentions_gradient(monkeypatch, lambda gradient: gradient * torch.nan)
-    assert math.isnan(check().wrong["attention inputs"])
+    assert "measured / predicted change of the loss is nan for attention inputs" in check().wrong
     next(learner.policy.module.parameters()).data.fill_(torch.nan)
     assert not any(vars(check()).values())
 
 
 @pytest.mark.slow
-def test_an_enormous_gradient_is_wrong_and_a_missing_one_is_named(mesh, monkeypatch):
+def test_an_enormous_gradient_is_wrong_and_a_missing_one_too(mesh, monkeypatch):
     factor, check = [1e6], checked(mesh, "model.precision=bf16")[1]
     change_attentions_gradient(monkeypatch, lambda gradient: gradient * factor[0])
-    assert abs(check().wrong["attention inputs"]) < 0.01
+    assert any(finding.endswith("0.00 for attention inputs") for finding in check().wrong)
     factor[0] = 0
-    assert "attention inputs" in check().without_gradient
+    assert check().wrong[0].startswith("no gradient reaches decoder.layers.0.")
+
+
+@pytest.mark.slow
+def test_a_gradient_that_is_rightly_zero_is_no_fault(mesh):
+    learner, check = checked(mesh)
+    for layer in learner.policy.module.layers:
+        layer.self_attention.linear_proj.weight.data.zero_()
+    result = check()
+    assert not result.wrong and not result.unconfirmed and "attention inputs" not in result.passed
+
+
+def test_layers_are_not_compared_where_the_reference_has_no_room(mesh, monkeypatch):
+    empty = torch.empty
+
+    def without_room(*size, **options):
+        if options.get("dtype") is torch.uint8 and size[0] > 2**20:
+            raise torch.OutOfMemoryError
+        return empty(*size, **options)
+
+    check = checked(mesh)[1]
+    monkeypatch.setattr(torch, "empty", without_room)
+    result = check()
+    assert not result.wrong and [*result.closest] == ["sums"]
 
 
 @pytest.mark.slow

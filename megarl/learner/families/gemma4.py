@@ -63,6 +63,8 @@ class Gemma4Builder(Gemma3Builder):
 
     def finish(self, model: GPTModel, device: torch.device) -> None:
         super().finish(model, device)
+        if not model.pre_process:  # all that follows is for models that have a single chunk
+            return
         if self.arch.per_layer_features:
             model.embedding.per_layer = PerLayerEmbedding(model.config, self.arch, model.vocab_size)
         if self.arch.passes_through_layers:
@@ -166,7 +168,8 @@ class Attention(SelfAttention):
         projected, _ = self.linear_qkv(hidden)
         if shape.projections == "q":
             assert self.shared is not None
-            return self.q_layernorm(projected.unflatten(-1, (-1, shape.head_dim))), *self.shared[shape.window]
+            key, shared_value = (x.to(projected.dtype) for x in self.shared[shape.window])  # layer_check.py widens
+            return self.q_layernorm(projected.unflatten(-1, (-1, shape.head_dim))), key, shared_value
         ranks_per_group = max(group.size() // shape.num_query_groups, 1)
         if ranks_per_group > 1:  # the shards cut through the groups
             projected = all_gather_last_dim_from_tensor_parallel_region(projected, group=group)
