@@ -22,7 +22,7 @@ ROLES = {  # the spellings of each role, also as ShareGPT's `from`
     **dict.fromkeys(("observation", "function", "function_response", "tool_response", "tool"), "tool"),
 }
 _STRUCTURE = re.compile(r"""\s*"?(\[\s*\\?"?)?\{\s*\\*["']""")  # begins the text of a mapping, or of a list of them
-_MESSAGES = re.compile(r"""\s*\[\s*\{\s*["'](role|from)["']\s*:""")
+_MESSAGES = re.compile(r"""\s*\[\s*\{\s*["'](role|from)["']\s*:\s*["'](system|user|human|assistant|gpt)\b""")
 
 
 class BadMessage(ValueError):
@@ -116,13 +116,13 @@ def messages_of(value: Any) -> tuple[Turn, ...]:
     """
     if isinstance(value, str) and not _STRUCTURE.match(value):
         return ()
-    value = decoded(value)
-    if isinstance(value, str) and _MESSAGES.match(value):
-        raise BadMessage("it begins like a list of messages, but is not valid JSON")
-    if isinstance(value, dict) and not (value.keys() & {"content", "tool_calls"} and str(value.get("role")) in ROLES):
-        return ()
     messages = _items(value)
-    if not any(isinstance(item, dict) and ("role" in item or _sharegpt_role(item)) for item in messages):
+    mappings = [item for item in messages if isinstance(item, dict)]
+    if not mappings and isinstance(value, str) and _is_cut_off(value):
+        raise BadMessage("it begins like a list of messages, but is not valid JSON")
+    # A text or a mapping may well be other data that has a `role`, such as a person's.
+    has_role = isinstance(value, list) and any("role" in item for item in mappings)
+    if not has_role and not any(map(_is_message, mappings)):
         return ()
     turns: list[Turn] = []
     for number, message in enumerate(messages, 1):
@@ -133,8 +133,20 @@ def messages_of(value: Any) -> tuple[Turn, ...]:
     return tuple(turns)
 
 
-def _sharegpt_role(message: dict[str, Any]) -> str | None:
-    return ROLES.get(str(message.get("from")).casefold()) if message.keys() & {"value", "content"} else None
+def _is_message(item: dict[str, Any]) -> bool:
+    has_body = item.keys() & {"value", "content", "tool_calls", "function_call"}
+    return bool(has_body) and str(item.get("role") or item.get("from")).casefold() in ROLES
+
+
+def _is_cut_off(text: str) -> bool:
+    """Return whether a text begins a list of messages, and isn't a whole one that further text follows."""
+    if not _MESSAGES.match(text):
+        return False
+    try:
+        json.JSONDecoder().raw_decode(text.lstrip())
+    except (ValueError, RecursionError):
+        return True
+    return False
 
 
 def _with_role(number: int, message: Any) -> dict[str, Any]:

@@ -79,7 +79,11 @@ def _demonstration(data: DataConfig, layout: Layout, where: str, row: Row) -> Pr
     turns = messages[: -len(reply)]
     if not is_one_column:
         asked = layout.turns(where, row)
-        if len(turns) <= max(len(asked), 1):  # otherwise the response's column has more of the conversation
+        question = asked[-1]["content"] if asked else scalar_of(value_of(row, prompt_key))
+        has_more = len(turns) > max(len(asked), 1)  # of the conversation than the prompt's column
+        if not (has_more and any(turn["content"].strip() == question.strip() for turn in turns)):
+            if has_more and any(turn["role"] == "assistant" for turn in turns):
+                raise UnusableRow(f"{column} is a conversation that lacks the prompt of column '{prompt_key}'")
             turns = asked
     elif not turns:
         raise UnusableRow(f"{column} has no message before the assistant's")

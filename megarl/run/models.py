@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 from megarl.config import Config
@@ -16,7 +17,6 @@ from megarl.models.storage.quantization import how_to_dequantize, is_quantized, 
 from megarl.run.resume import held_by, recorded_config
 from megarl.runtime.distributed.rank import warn_for_job
 from megarl.runtime.log import ADVICE, CORRECTED
-from megarl.runtime.records import config_file
 from megarl.types import UserError
 
 
@@ -37,13 +37,14 @@ def _with_trained_tokens(config: Config) -> Config:
     folder = Path(config.run.dir)
     if config.lora_tokens is not None:
         return config
-    if held_by(folder) not in ("train", "sft") or not config_file(folder).is_file():
-        if not config.run.init_from:
-            return config
-        folder = find_checkpoint(Path(config.run.init_from)).absolute().parents[1]
-    if not config_file(folder).is_file():  # find_origin refuses it
+    has_begun = held_by(folder) in ("train", "sft")
+    if not has_begun and not config.run.init_from:
         return config
-    return config.with_prompt_settings(None, None, recorded_config(folder).lora_tokens)
+    with suppress(UserError):  # the checks of the run's folder and of its origin report that
+        if not has_begun:
+            folder = find_checkpoint(Path(str(config.run.init_from))).absolute().parents[1]
+        config = config.with_prompt_settings(None, None, recorded_config(folder).lora_tokens)
+    return config
 
 
 def with_adapter_images(config: Config) -> Config:

@@ -184,7 +184,7 @@ def test_turns_that_share_a_sequence_are_as_when_each_is_the_last(tmp_path, fami
 def test_published_models_give_the_tokens_of_their_templates(tmp_path, file):
     tokenizer = tokenizer_for(file.read_text(encoding="utf-8"))
     has_tools = "tool_call" in tokenizer.chat_template
-    assert assert_each_turn_is_as_when_it_is_the_last(tmp_path, tokenizer) == (12 if has_tools else 6)
+    assert assert_each_turn_is_as_when_it_is_the_last(tmp_path, tokenizer) == (12 if has_tools else 7)  # 5 have calls
 
 
 def test_the_rendered_text_grows_linearly_with_the_turns(tmp_path, monkeypatch):
@@ -288,3 +288,11 @@ def test_a_rows_system_and_template_variables_reach_its_prompt(tmp_path, command
 def test_a_files_only_row_is_no_wrapper_of_its_list(tmp_path, name):
     with pytest.raises(UserError, match="it has: task, steps"):
         load(write(tmp_path / name, [{"task": "Rain?", "steps": [{"look": "up"}, {"look": "down"}]}]))
+
+
+@pytest.mark.parametrize("command", ["train", "sft"])
+def test_json_text_that_is_no_conversation_stays_text(tmp_path, command):
+    row = {"question": f"{json.dumps([ASKED])} Who speaks?", "answer": json.dumps([{"role": "user", "name": "Ann"}])}
+    data = DataConfig(train=str(write(tmp_path / "rows.jsonl", [row])))
+    (problem,) = load_splits(data, command, reward=RewardConfig(name="format"))["train"]
+    assert (problem.text, problem.answer, problem.turns) == (row["question"], row["answer"], ())

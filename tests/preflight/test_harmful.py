@@ -290,7 +290,7 @@ CASES: dict[str, Case] = {
         ],
         {
             "kit.py": 'def add(a: int):\n    """Add.\n\n    Args:\n        a: A term.\n    """\n',
-            "train.jsonl": jsonl([{"question": "1" * length} for length in (1, 2, 3, 4, 5, 6, 900, 901)]),
+            "train.jsonl": jsonl([{"question": "1" * length} for length in (1, 2, 3, 4, 5, 6, 1100, 1101)]),
         },
         ["data.max_prompt_tokens=2000"],
         make=make_chat_model,
