@@ -199,7 +199,7 @@ class _Loss:
 
         A layer's experts count as one weight. A router that chooses one expert may affect them only by its choice.
         """
-        policy, members = self._learner.policy, defaultdict(list)
+        policy, members = self._learner.policy, defaultdict[str, list[Any]](list)
         for name, _, shards in owned_shards(policy, self._mesh):
             if ".router." not in name or policy.module.config.moe_router_topk > 1:
                 members[re.sub(r"local_experts\.\d+\.", "", global_name(policy.module, name))] += shards

@@ -41,9 +41,9 @@ def known_sum_errors(learner: Learner) -> dict[str, Error]:
         )
 
     policy.zero_grad()
-    for param in policy.module.parameters():
-        if param.requires_grad:  # every third element differs, so that a shifted shard shows
-            param.main_grad.fill_(marks[mesh.rank]).view(-1)[::3] *= 2  # type: ignore[attr-defined]
+    for weight in policy.module.parameters():
+        if weight.requires_grad:  # every third element differs, so that a shifted shard shows
+            weight.main_grad.fill_(marks[mesh.rank]).view(-1)[::3] *= 2  # type: ignore[attr-defined]
     for chunk in policy.chunks:
         if chunk.ddp_config.overlap_grad_reduce:  # a backward pass would have started it
             chunk.start_grad_sync()
