@@ -356,6 +356,7 @@ def test_a_checkpoints_evaluation_continues_from_when_conversion_renamed_torch_d
     (model / "config.json").write_text(json.dumps(keys | {"dtype": dtype}, indent=2) + "\n")
     record = json.loads((copied / "inputs.json").read_text())
     record["model.path/config.json"] = fingerprint(model / "config.json")
+    del record["format_version"]
     (copied / "inputs.json").write_text(json.dumps(record))
     (model / "config.json").write_text(json.dumps({"torch_dtype": dtype} | keys))
     assert opened(config_of(evaluation, copied), model=model) == 14

@@ -97,10 +97,10 @@ def test_a_workers_weights_are_its_shards_with_what_every_worker_holds_whole(nam
     [
         ("", (4, 4)),
         ("learner.world_size=32 rollout.engines=8", (8, 4)),
-        ("learner.world_size=32 rollout.engines=16", (16, 2)),
+        ("learner.world_size=32 rollout.engines=16 rollout.tensor_parallel_size=2", (16, 2)),
         ("rollout.tensor_parallel_size=2", (4, 2)),
     ],
 )
-def test_overrides_for_a_configs_earlier_engines_still_fit_its_gpus(overrides, layout):
+def test_overrides_of_a_shipped_configs_engines_change_only_their_own_keys(overrides, layout):
     rollout = shipped("qwen3_30b_a3b", *overrides.split())[0].rollout
     assert (rollout.engines, rollout.tensor_parallel_size) == layout

@@ -125,7 +125,10 @@ ALARMING = {  # metric -> its last values, and the beginning of what is said
 
 def test_every_rule_raises_its_alarm_and_no_other():
     assert alarms(run_of(*[HEALTHY] * 40)) == []
-    assert len(ALARMING) == len(RULES)
+    assert len(ALARMING) + 1 == len(RULES)
+    truncated = [{"step": step, **HEALTHY, "response/truncated": 0.9} for step in range(1, 21)]
+    (of_distillation,) = alarms(Run(None, {"recipe.reward_coef": 0.0}, truncated))
+    assert of_distillation["says"].startswith("90% of the student's responses are truncated")
     for metric, (value, says) in ALARMING.items():
         (alarm,) = alarms(run_of(*[HEALTHY] * 20, *[HEALTHY | {metric: value}] * 20))
         assert alarm["metric"] == metric and alarm["says"].startswith(says)

@@ -53,7 +53,7 @@ def write(name, questions):
 
 
 def settings_of(config):
-    return with_prompt_settings(config, load_tasks(config, "train")).prompt_settings
+    return with_prompt_settings(config, load_tasks(config, "train")).prompt_settings[:2]
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,7 @@ def test_a_begun_run_keeps_what_it_has_recorded(config_of):
         Path("run/config.yaml").write_text(dump_config(begun))
         Path("run/metrics.jsonl").write_text('{"step": 1}\n')
     resumed = config_of("instruct", "1+2?", "data.eval=test.jsonl")
-    assert with_prompt_settings(resumed, check_run(resumed, "train", True)).prompt_settings == (False, 128)
+    assert with_prompt_settings(resumed, check_run(resumed, "train", True)).prompt_settings[:2] == (False, 128)
     with pytest.raises(UserError, match="data.chat_template=True, but the run to resume has False"):
         check_run(config_of("instruct", "1+2?", "data.eval=test.jsonl", "data.chat_template=true"), "train", True)
 
@@ -117,7 +117,7 @@ def test_two_ranks_record_the_settings_and_evaluate_prompts_beyond_their_micro_b
     settings = ["data.eval=test.jsonl", "learner.world_size=2", "learner.micro_batch_tokens=144"]
     settings += ["eval.samples_per_prompt=1"]
     result = launch(config_of("instruct", "1+2?", *settings))
-    template, limit = load_config("run/config.yaml").prompt_settings
+    template, limit = load_config("run/config.yaml").prompt_settings[:2]
     assert template is True and 400 < limit < POSITIONS
     assert [row["eval/prompts"] for row in result.metrics] == [2, 2]
     assert "<|im_start|>user" in Path("run/example_prompts.txt").read_text()

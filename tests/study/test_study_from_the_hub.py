@@ -14,6 +14,7 @@ from stand_in_hub import lines
 from megarl.config.shipped import BUILT_IN_MODEL
 from megarl.models.storage.find_model import find_model
 from megarl.run.resume import check_run_folder, run_folder
+from megarl.runtime.formats import stamped
 from megarl.study import runner
 from megarl.study.config import load_study
 from megarl.study.pruning import drop_optimizer
@@ -67,7 +68,16 @@ def test_all_rows_have_the_data_that_the_first_had_and_it_is_fetched_before_the_
 
 
 @pytest.mark.parametrize(
-    "kept_for", [None, "study.drop_optimizer=false", "run.keep_every=4", "unfinished", "no export", "continued"]
+    "kept_for",
+    [
+        None,
+        "study.drop_optimizer=false",
+        "run.keep_every=4",
+        "unfinished",
+        "no export",
+        "continued",
+        "an earlier release",
+    ],
 )
 def test_only_the_checkpoints_of_a_finished_and_exported_row_are_dropped(tmp_path, kept_for):
     settings = ["study.drop_optimizer=true", *[kept_for] * ("=" in str(kept_for))]
@@ -83,6 +93,8 @@ def test_only_the_checkpoints_of_a_finished_and_exported_row_are_dropped(tmp_pat
     for name, text in (files | ({} if kept_for == "no export" else {"hf/config.json": "{}"})).items():
         (row.folder / name).parent.mkdir(parents=True, exist_ok=True)
         (row.folder / name).write_text(text)
+    if kept_for != "an earlier release":
+        (row.folder / "inputs.json").write_text(json.dumps(stamped({"command": "train"})))
     if kept_for == "unfinished":
         (row.folder / "row.json").unlink()
     drop_optimizer(chosen, row)

@@ -14,6 +14,7 @@ from megarl.rewards.pool import RewardPool
 from megarl.rewards.questions import _answer_in
 from megarl.rewards.scoring import reference_of
 from megarl.runtime.terminal import findings_of
+from megarl.types import UserError
 
 pytestmark = pytest.mark.processes
 CITY = ["Mumbai", "Bombay, India"]
@@ -102,12 +103,12 @@ def test_a_sum_and_the_preview_read_the_setting(load):
     assert explained("math", prompt) == "Mumbai | Bombay, India (a list: any one item)"
 
 
-def test_many_lists_get_a_warning_until_the_setting_is_made(load):
+def test_many_lists_are_refused_until_the_setting_is_made(load):
     plain = [{"answer": answer} for answer in ("7", ["7"], "[3, 5]", "[0, 1]", "1, 2")] * 10
     lists = [{"answer": CITY}, {"answer": str(CITY)}]
     assert load(*plain, *lists)[1] == ""
-    said = load(*plain, *lists * 2)[1]
-    assert "4 of 54 ground truths are lists" in said and "set data.list_answer to any" in said
+    with pytest.raises(UserError, match="4 of 54 ground truths are lists.*set data.list_answer to any"):
+        load(*plain, *lists * 2)
     assert load(*plain, *lists * 2, list_answer="any")[1] == ""
     assert "only reward.name=math reads data.list_answer" in load(*lists, list_answer="any", reward="math_verify")[1]
 
