@@ -263,7 +263,7 @@ def _tool(number: int, tool: Any) -> dict[str, Any]:
         raise BadMessage(f"tool {number} is not a JSON object")
     if tool.get("function") is not None:
         return tool | {"function": _tool(number, decoded(tool["function"]))}
-    function = {}
+    function: dict[str, Any] = {}
     for key, value in tool.items():
         if key in ("parameters", "input_schema", "inputSchema") and function.get("parameters") is None:
             key, value = "parameters", {} if value == "{}" else decoded(value)

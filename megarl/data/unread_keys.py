@@ -63,8 +63,8 @@ def _further_keys(problem: Problem, is_sft: bool) -> Iterator[tuple[str, str, An
             yield "a message's key", key, turn[key], bool(is_part and not _METADATA.search(name))
         for function in (call["function"] for call in turn.get("tool_calls", ())):
             for key in sorted(function.keys() - Function.model_fields.keys()):
-                is_part = not function["arguments"] or _OF_TEXT.search(key) or is_sft and _OF_LOSS.search(key)
-                yield "a tool call's key", key, function[key], bool(is_part and not _METADATA.search(key))
+                is_of_call = not function["arguments"] or _OF_TEXT.search(key) or is_sft and _OF_LOSS.search(key)
+                yield "a tool call's key", key, function[key], bool(is_of_call and not _METADATA.search(key))
     for tool in problem.tools:
         function = tool.get("function") or tool
         for key, value in (tool | function).items():

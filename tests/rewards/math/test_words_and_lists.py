@@ -110,7 +110,8 @@ def test_many_lists_are_refused_until_the_setting_is_made(load):
     with pytest.raises(UserError, match="4 of 54 ground truths are lists.*set data.list_answer to any"):
         load(*plain, *lists * 2)
     assert load(*plain, *lists * 2, list_answer="any")[1] == ""
-    assert "only reward.name=math reads data.list_answer" in load(*lists, list_answer="any", reward="math_verify")[1]
+    with pytest.raises(UserError, match="only reward.name=math reads data.list_answer"):
+        load(*lists, list_answer="any", reward="math_verify")
 
 
 @pytest.mark.parametrize(
