@@ -160,7 +160,12 @@ def test_a_text_run(tmp_path):
 
 
 def test_a_tool_run(tmp_path):
-    settings = "environment.name=own:play", "reward.name=math", "rollout.max_response_tokens=150", "optim.lr=5e-3"
+    settings = (
+        "environment.name=own:play",
+        "reward.name=environment",
+        "rollout.max_response_tokens=150",
+        "optim.lr=5e-3",
+    )
     evaluated = trained(tmp_path / "a", chat_model(tmp_path / "a/model", calls=True), *settings)
     with served(tmp_path, evaluated) as ask:
         for question in QUESTIONS:
