@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from fractions import Fraction
 from functools import cached_property
+from itertools import groupby
 from math import inf
 from os.path import commonprefix
 
@@ -27,6 +28,10 @@ def as_sft(config) -> None:
     config.schedule.samples_per_prompt, config.rollout.temperature = 1, 1.0
     config.run.callbacks = []
     config.run.track_kl = config.learner.replay_routes = False
+
+
+def _longest_turn(drawn: Drawn) -> int:
+    return max(len([*tokens]) for is_trained, tokens in groupby(drawn.own) if is_trained)
 
 
 class Demonstrations:
@@ -74,24 +79,37 @@ class Demonstrations:
         prompt = inf if prompt == DEFAULT_LIMIT and "prompt" not in limits else prompt
         response = inf if response == DEFAULT_LIMIT and "response" not in limits else response
         rows = [row for row in rows if len(self._prompts.encoded(row)) <= prompt]
-        return [one for one in map(self._drawn, rows) if len(one.tokens) <= response]
+        return [one for one in map(self._drawn, rows) if _longest_turn(one) <= response]
 
     def _drawn(self, row: dict) -> Drawn:
         data, prompts = self._config.data, self._prompts
         answer, prompt = row[data.answer_key], prompts.encoded(row)
-        if data.assistant_turns == "all" and any(turn["role"] == "assistant" for turn in prompts.chat(row)):
-            raise Unreplayable("data.assistant_turns=all trains on earlier turns of a conversation")
-        if data.chat_template:  # from where it leaves the prompt, through the end of the turn
-            whole = prompts.encoded(row, answer)
-            start = len(commonprefix([prompt, whole]))
-            ends = [i for i in range(start, len(whole)) if whole[i] in prompts.special]
-            whole = whole[: ends[-1] + 1] if ends else [*whole, prompts.tokenizer.eos_token_id]
+        earlier = []  # the places of the tokens of earlier turns that are trained
+        if data.chat_template:
+            start, whole = self._turn(row, answer)
+            for i, turn in enumerate(prompts.chat(row) if data.assistant_turns == "all" else ()):
+                if turn["role"] == "assistant":
+                    first, through_turn = self._turn(row, turn["content"], messages=i)
+                    if whole[: len(through_turn)] != through_turn:
+                        raise Unreplayable("the chat template rewrites an earlier turn that is trained")
+                    earlier += range(first, len(through_turn))
         else:
             said = prompts.tokenizer(answer, add_special_tokens=False)["input_ids"]
             start, whole = len(prompt), [*prompt, *said, prompts.tokenizer.eos_token_id]
-        count, verdict = len(whole) - start, {"reward": 1.0, "correct": True, "valid": True, "truncated": False}
-        verdict["images"] = prompts.images_of(row)
-        return Drawn(f"the row of {answer!r}", 0, whole, whole[start:], [True] * count, [0.0] * count, [], **verdict)
+        places = range(min([start, *earlier]), len(whole))
+        trained = [place >= start or place in earlier for place in places]
+        verdict = {"reward": 1.0, "correct": True, "valid": True, "truncated": False, "images": prompts.images_of(row)}
+        return Drawn(
+            f"the row of {answer!r}", 0, whole, whole[places[0] :], trained, [0.0] * len(places), [], **verdict
+        )
+
+    def _turn(self, row: dict, answer: str, messages: int | None = None) -> tuple[int, list[int]]:
+        """Return where an answer leaves its prompt, and the conversation through the end of that turn."""
+        prompts = self._prompts
+        whole = prompts.encoded(row, answer, messages)
+        start = len(commonprefix([prompts.encoded(row, None, messages), whole]))
+        ends = [i for i in range(start, len(whole)) if whole[i] in prompts.special]
+        return start, whole[: ends[-1] + 1] if ends else [*whole, prompts.tokenizer.eos_token_id]
 
 
 def shuffled(rows: list, *seed) -> list:

@@ -74,9 +74,9 @@ class Prompts:
             chat.insert(0, {"role": "system", "content": with_columns(data.system_prompt, row)})
         return chat
 
-    def encoded(self, row: dict, answer: str | None = None) -> list[int]:
-        """The row's prompt; or, with a chat template, its conversation with this answer."""
-        chat, is_prompt = self.chat(row), answer is None
+    def encoded(self, row: dict, answer: str | None = None, messages: int | None = None) -> list[int]:
+        """The row's prompt; or, with a chat template, its conversation with this answer. `messages`: only the first."""
+        chat, is_prompt = self.chat(row)[:messages], answer is None
         if not self.data.chat_template:
             return self.tokenizer("\n".join(turn["content"] for turn in chat))["input_ids"]
         chat += [] if is_prompt else [{"role": "assistant", "content": answer}]
