@@ -31,7 +31,7 @@ help:
 	@echo "make soak         train new random configs for MINUTES=60; make case CASE=... repeats one"
 	@echo "make env          set up only: $(VENV) with the locked CPU environment"
 	@echo "make programs     install the system programs that test-full needs (Debian or Ubuntu, as root)"
-	@echo "make libraries    install verifiers, agent libraries, reasoning-gym and fla for test-full, apart from the environment"
+	@echo "make libraries    install verifiers, agent libraries, reasoning-gym, fla, MLflow and DuckDB for test-full, apart from the environment"
 	@echo "make containers   install Apptainer (with micromamba) and build the image of examples/terminal for test-full"
 	@echo "make s3-server    install SeaweedFS (with micromamba), the S3 server of test-full"
 	@echo "make lint         run ruff and mypy"
@@ -126,7 +126,7 @@ $(VENV)/trl/.ready: tests/requirements/trl.lock | env
 	@touch $@
 
 # Libraries of environments, agents and tasks, which test-full trains on. Some need other releases of openai and mcp.
-libraries: $(VENV)/verifiers/.ready $(VENV)/agents/.ready $(VENV)/reasoning-gym/.ready $(VENV)/fla/.ready
+libraries: $(VENV)/verifiers/.ready $(VENV)/agents/.ready $(VENV)/reasoning-gym/.ready $(VENV)/fla/.ready $(VENV)/analysis/.ready
 $(VENV)/verifiers/.ready: tests/requirements/verifiers.lock | env
 	@PYENV_VERSION=3.12 $(UV) venv --clear --python $(or $(CURRENT_PYTHON),3.12) $(@D) \
 		|| { echo "Harbor needs Python 3.12: set CURRENT_PYTHON=/path/to/python3.12"; exit 1; }
@@ -139,6 +139,10 @@ $(VENV)/agents/.ready: tests/requirements/agents.lock | env
 	@touch $@
 $(VENV)/reasoning-gym/.ready: tests/requirements/reasoning-gym.lock | env
 	@$(VENV)/$(INSTALL) --upgrade --target $(VENV)/reasoning-gym -r tests/requirements/reasoning-gym.lock
+	@touch $@
+# MLflow with its server, and DuckDB.
+$(VENV)/analysis/.ready: tests/requirements/analysis.lock | env
+	@$(VENV)/$(INSTALL) --upgrade --target $(@D) -r $<
 	@touch $@
 # flash-linear-attention, whose kernels test-full runs in Triton's interpreter. Apart, or Megatron would import it.
 $(VENV)/fla/.ready: requirements-gpu.lock | env

@@ -121,7 +121,7 @@ def generate(upgrade: list[str]) -> dict[Path, list[str]]:
         lock = ROOT / f"tests/requirements/{name}.lock"
         return lock, resolve(lock, [f"--group={name}"], upgrade, **files)
 
-    for name in ("emulated", "trl", "reasoning-gym"):  # folders on the path of the CPU environment
+    for name in ("emulated", "trl", "reasoning-gym", "analysis"):  # folders on the path of the CPU environment
         also = as_on_gpus if name == "emulated" else []
         lock, pins = group(name, constraints=[*lines_of(cpu), *also], excludes=cuda)
         locks[lock] = lines_of({package: version for package, version in pins.items() if package not in cpu})
