@@ -39,13 +39,19 @@ def left_out(data: DataConfig, problems: Sequence[Problem]) -> dict[int, Copy]:
     return {copy.row: copy for copy in copies_in(problems)} if data.decontaminate else {}
 
 
-def overlap_metrics(config: Config, problems: Splits) -> dict[str, int]:
-    """Return how many evaluation problems are trained on, in all and of each set that has any."""
+def trained_counts(config: Config, problems: Splits) -> dict[str, int]:
+    """Return how many problems are trained on, for each evaluation set that has any."""
     copies = [] if config.data.decontaminate else copies_in(problems.get("train", []))
-    counts = Counter(source for source, _ in {(copy.original.source, copy.original.id) for copy in copies})
-    metrics = {"eval/trained_prompts": counts.total()} if counts else {}
+    originals = sorted({(copy.original.source, copy.original.id) for copy in copies})
+    return dict(Counter(source for source, _ in originals))
+
+
+def overlap_metrics(config: Config, problems: Splits) -> dict[str, int]:
+    """Return the `trained_counts` as an evaluation's metrics, with their sum."""
+    counts = trained_counts(config, problems)
+    metrics = {"eval/trained_prompts": sum(counts.values())} if counts else {}
     if config.eval_sets > 1:
-        metrics |= {f"eval/{source}/trained_prompts": count for source, count in sorted(counts.items())}
+        metrics |= {f"eval/{source}/trained_prompts": count for source, count in counts.items()}
     return metrics
 
 

@@ -66,6 +66,10 @@ def _summary(run: Run, results: list[Result], name: str) -> dict[str, Any]:
         "restarts": [*map(str, attempts.restarts)],
         "goodput": attempts.goodput,
         "wall": attempts.wall_seconds,
+        "trained": {
+            match[1] or "": max(metrics.get(metric, 0) for metrics in run.rows)
+            for metric, match in run.measured("eval/(?:(.+)/)?trained_prompts").items()
+        },
         "results": [
             {
                 "set": result.name,

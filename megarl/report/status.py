@@ -160,6 +160,8 @@ def _evaluation(row: Metrics) -> Metrics:
     results = {name.removeprefix("eval/"): row[name] for name in row if name.startswith(("eval/avg@", "eval/pass@"))}
     accuracy = next((name for name in row if name.startswith("eval/avg@")), "")
     results |= {label: row[name] for name, label in shown_scores(row, "eval/score", accuracy).items()}
+    if "eval/trained_prompts" in row:
+        results["trained_prompts"] = row["eval/trained_prompts"]
     return {"step": row["step"], **results}
 
 
@@ -189,12 +191,14 @@ def _sentences(status: Status) -> Iterator[tuple[str, str]]:
         yield "last step", in_short(status.metrics)
     if status.evaluations:
         first, last = status.evaluations[0], status.evaluations[-1]
-        names = [name for name in last if name in first and name != "step"]
+        names = [name for name in last if name in first and name not in ("step", "trained_prompts")]
         if first is last:
             yield "evaluation", f"{', '.join(f'{name} {last[name]:.3f}' for name in names)} (step {last['step']})"
         else:
             results = [f"{name} {first[name]:.3f} -> {last[name]:.3f}" for name in names]
             yield "evaluation", f"{', '.join(results)} (steps {first['step']} and {last['step']})"
+        if "trained_prompts" in last:
+            yield "overlap", f"{last['trained_prompts']:.0f} of the evaluation problems are also trained on"
     else:
         yield "evaluation", "none so far; data.eval names the held-out problems of a run"
     yield "checkpoint", status.checkpoint or "none yet"

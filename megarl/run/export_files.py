@@ -25,8 +25,8 @@ PROCESSOR, IMAGE_PROCESSOR = "processor_config.json", "preprocessor_config.json"
 WITH_TEMPLATE = ("tokenizer_config.json", "chat_template.json", PROCESSOR)  # vLLM prefers a processor's template
 
 
-def policy_files(config: Config, command: str) -> PolicyFiles:
-    """Return the files for the exports and checkpoints of a run of `command`, train or sft."""
+def policy_files(config: Config, command: str, overlap: dict[str, int] | None = None) -> PolicyFiles:
+    """Return the files for the exports and checkpoints of a run of train or sft. `overlap`: its `trained_counts`."""
     folder, tokenizer = Path(config.model.path), policy_tokenizer(config.model)
     old = {name: read_json(folder / name) for name in (*WITH_TEMPLATE, IMAGE_PROCESSOR) if (folder / name).is_file()}
     new, texts = old | {"generation_config.json": _generation(config, command, tokenizer)}, {}
@@ -47,7 +47,7 @@ def policy_files(config: Config, command: str) -> PolicyFiles:
     if (folder / "tekken.json").is_file():  # with the regex that load_tokenizer has corrected
         texts["tokenizer.json"] = tokenizer.backend_tokenizer.to_str()
     texts |= {name: json.dumps(keys, indent=2) + "\n" for name, keys in new.items() if keys != old.get(name)}
-    card = ModelCard(config, command, tokenizer)
+    card = ModelCard(config, command, tokenizer, overlap)
     of_adapter = texts | {"README.md": card.of_adapter()} if config.learner.lora else {}
     return PolicyFiles(texts | {"README.md": card.of_model()}, of_adapter)
 

@@ -8,6 +8,7 @@ from whole_runs import megarl
 
 from megarl.config import load_config
 from megarl.monitoring.logger import RunLog
+from megarl.report.status import show_status
 from megarl.runtime.guarded_folders import storage_policy
 from megarl.runtime.log import ADVICE, LOG_FILE, alarm
 from megarl.runtime.terminal import note, warn, warn_once
@@ -90,7 +91,7 @@ def test_alarms_reach_tensorboard_at_their_step(tmp_path):
 
 
 @pytest.mark.processes
-def test_a_real_run_logs_its_checks_evaluations_alarms_and_end(tmp_path):
+def test_a_real_run_logs_its_checks_evaluations_alarms_and_end(tmp_path, capsys):
     rows = "".join(f'{{"question": "{n}+7=", "answer": "{n + 7}"}}\n' for n in range(10, 42))
     (tmp_path / "sums.jsonl").write_text(rows)
     settings = """data.train=sums.jsonl data.eval=sums.jsonl data.eval_limit=4 schedule.prompts_per_step=32
@@ -111,3 +112,6 @@ def test_a_real_run_logs_its_checks_evaluations_alarms_and_end(tmp_path):
     ]
     messages = [message for _, message in logged(tmp_path / "run")]
     assert [start for message in messages for start in expected if message.startswith(start)] == expected
+    assert "evaluation_problems_trained_on:\n  sums: 4\n" in (tmp_path / "run/hf/README.md").read_text()
+    show_status(tmp_path / "run", as_json=False)
+    assert "4 of the evaluation problems are also trained on" in capsys.readouterr().out

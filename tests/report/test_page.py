@@ -42,7 +42,7 @@ def drawn(runs):
 @pytest.mark.needs("chromium")
 def test_the_page_opens_from_disk_draws_filters_by_its_address_and_takes_no_text_for_html(run, tmp_path):
     metrics = {"policy/entropy": lambda step: 1 / step, "groups/mixed": lambda step: step / 4, "updates/refused": 1}
-    other = record(tmp_path / "<img src=x>", text=HOSTILE, **metrics)
+    other = record(tmp_path / "<img src=x>", text=HOSTILE, **metrics, **{"eval/trained_prompts": 3})
     AttemptLog(other, 0, time.time() - 9, resumes=False).end(HOSTILE, is_pause=False)
     AttemptLog(other, 0, time.time(), resumes=True)
     page = tmp_path / "page.html"
@@ -55,6 +55,8 @@ def test_the_page_opens_from_disk_draws_filters_by_its_address_and_takes_no_text
     wrong = 3 * (2 + 2 + 2 + 1)  # of the last two samples of each prompt, 3 steps; 0 to 3 are right
     assert f'id="count">{wrong} of {2 * (3 + 2) * 4 * K}<' in done.stdout
     assert "Refused updates: 3" in done.stdout
+    assert "on 4 held-out problems" in done.stdout and "on 4 problems (3 of them trained on)" in done.stdout
+    assert "<span>3 of the evaluation problems are also trained on</span>" in done.stdout
     assert "<h3>Ground truth</h3><pre>1</pre>" in done.stdout  # the samples were graded without an extracted answer
     assert ", 1 restart</summary>" in done.stdout and "from step 0: &lt;/script&gt;" in done.stdout
     assert "<img" not in done.stdout and "&lt;img src=x <mark>onerror</mark>" in done.stdout

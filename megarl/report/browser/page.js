@@ -50,10 +50,12 @@ function showRuns() {
     const steps = `${run.steps.at(-1)} of ${run.planned ?? "?"} steps`;
     const generated = sum(run.generated);
     const work = [generated && `${count(generated)} samples`, duration(sum(run.seconds))];
-    const results = run.results.map((result) => make("div", { className: "result" }, outcome(result, top, colorOf(i))));
+    const results = run.results.map((result) =>
+      make("div", { className: "result" }, outcome(result, run.trained, top, colorOf(i))));
+    const overlap = run.trained[""] && `${count(run.trained[""])} of the evaluation problems are also trained on`;
     return make("div", { className: "card" },
       make("h3", {}, named(i)),
-      factLine([run.recipe, run.model, run.data, steps, ...work]),
+      factLine([run.recipe, run.model, run.data, steps, ...work, overlap]),
       attempts(run),
       results.length ? results : make("p", { className: "muted" }, "A comparison needs two evaluations (data.eval)."));
   }));
@@ -67,8 +69,10 @@ function attempts({ restarts, goodput, wall }) {
   return make("details", { className: "muted" }, make("summary", {}, facts), restarts.map((one) => make("div", {}, one)));
 }
 
-function outcome({ set, k, problems, before, after, gain }, top, color) {
-  const gained = `${gain} points on ${problems} held-out problems, ${k} samples each`;
+function outcome({ set, k, problems, before, after, gain }, trained, top, color) {
+  const copies = trained[set] ?? (Object.keys(trained).length === 1 && trained[""]); // a single set has only the total
+  const kind = copies ? `problems (${count(copies)} of them trained on)` : "held-out problems";
+  const gained = `${gain} points on ${problems} ${kind}, ${k} samples each`;
   return [
     make("div", {},
       make("div", { className: "big" }, percent(after[0])),
