@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, field_serializer, field_validator, model_validator
 
-from megarl.config.section import Changeable, Runtime, Section, TrainingOnly
+from megarl.config.section import Changeable, PathText, Runtime, Section, TrainingOnly
 from megarl.config.vllm_arguments import VllmArguments, check_not_owned
+from megarl.models.storage.hub import pinned_name
 from megarl.types import UserError
 
 LOWEST_TEMPERATURE = 0.01  # vLLM raises lower ones, except 0, to this
 START_SECONDS = 1800
 USUAL_TOP_K = 512  # bounds a sampling mask, and seldom cuts what top_p keeps
+NO_DRAFTS = "rollout.speculative_tokens=0 rollout.drafter=null"
 UNTRUNCATED = "rollout.sampling_mask=false rollout.top_p=1 rollout.top_k=0"  # the first alone would bias the ratios
 
 
@@ -69,8 +71,19 @@ class RolloutConfig(Section):
         0,
         ge=0,
         le=8,
-        description="speculative decoding: maximum draft tokens per step, from the checkpoint's MTP head or else from "
-        "n-grams; samples keep the policy's distribution; 0: off (GPU only)",
+        description="speculative decoding: maximum draft tokens per step, from rollout.drafter, the checkpoint's MTP "
+        "head or else n-grams; samples keep the policy's distribution; 0: off, or with a drafter 3 for EAGLE-3 and up "
+        "to 7 for the others (GPU only)",
+    )
+    drafter: Runtime[PathText | None] = Field(
+        None,
+        description="speculative decoding: Hugging Face folder or hub id of an EAGLE-3, DFlash or DSpark drafter for "
+        "this model; it stays frozen (GPU only)",
+    )
+    sample_drafts: Runtime[bool] = Field(
+        False,
+        description="in training, sample the drafter's tokens instead of taking its likeliest; more are accepted, but "
+        "a broken drafter then biases samples, which the sampler check discards (GPU only)",
     )
     temperature: TrainingOnly[float] = Field(
         1.0, gt=0, le=2, description="sampling temperature, also of the learner's log-probs; raised to at least 0.01"
@@ -141,6 +154,10 @@ class RolloutConfig(Section):
             raise UserError(f"rollout.decode_context_parallel_size={size!r}: should be a positive integer, or auto")
         return size
 
+    @field_serializer("drafter")
+    def _as_given(self, folder: str | None) -> str | None:
+        return folder and pinned_name(folder)
+
     @model_validator(mode="after")
     def _engines_fit(self) -> RolloutConfig:
         check_not_owned(self.vllm)
@@ -160,10 +177,15 @@ class RolloutConfig(Section):
             raise UserError(
                 "rollout.vllm.quantization_config refines rollout.quantization, which is none; set rollout.quantization"
             )
-        if self.speculative_tokens and self.vllm.get("speculative_config"):
+        if (self.speculative_tokens or self.drafter) and self.vllm.get("speculative_config"):
+            key = "drafter" if self.drafter else "speculative_tokens"
             raise UserError(
-                "rollout.vllm.speculative_config and rollout.speculative_tokens both choose the drafts; use "
-                "rollout.speculative_tokens=0"
+                f"rollout.vllm.speculative_config and rollout.{key} both choose the drafts; use {NO_DRAFTS}"
+            )
+        if self.drafter and self.sample_drafts and self.truncates_without_mask:
+            raise UserError(
+                "rollout.sample_drafts=true relies on the sampler check, which can't cover rollout.top_p or top_k "
+                "without rollout.sampling_mask; use rollout.sample_drafts=false"
             )
         if self.routing_replay and self.vllm.get("enable_prefix_caching") is False:
             raise UserError(

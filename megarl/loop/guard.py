@@ -21,6 +21,7 @@ import math
 from collections import defaultdict
 
 from megarl.config import Config
+from megarl.config.rollout import NO_DRAFTS
 from megarl.learner.agreement import Probe
 from megarl.learner.learner import Learner
 from megarl.learner.mismatch_limits import LIMIT_KEY, Mismatch, MismatchError, mismatch_limit
@@ -169,7 +170,7 @@ class EngineGuard:
             cause = "several engines are wrong" if len(biased) > 1 else "a restart has not helped"
             self._job.store.commit(wait=True)
             raise MismatchError(
-                f"{finding}; {cause}. vLLM's sampler is biased: try rollout.speculative_tokens=0, remove vLLM's "
+                f"{finding}; {cause}. vLLM's sampler is biased: try {NO_DRAFTS}, remove vLLM's "
                 f"plugins and rollout.vllm, and test the GPUs (a higher {LIMIT_KEY} allows such a difference)"
             )
         self._job.log.say(alarm(CORRECTED, f"{finding}; its samples are discarded, and engine {engine} is restarted"))

@@ -56,6 +56,7 @@ def _obstacle(config: Config, arch: Architecture, on_gpu: bool) -> str | None:
         "rollout.routing_replay=true": rollout.routing_replay,  # vLLM refuses it
         # FlashAttention would get FP8 queries beside the bf16 keys of a step's own tokens.
         "rollout.kv_cache_dtype=fp8": rollout.kv_cache_dtype == "fp8",
+        "rollout.drafter": rollout.drafter,  # it has key-value heads of its own, and DFlash never shards its cache
         "rollout.vllm.speculative_config": rollout.vllm.get("speculative_config"),  # unlike megarl's drafts, untested
     }
     return next((name for name, applies in obstacles.items() if applies), None)

@@ -27,8 +27,8 @@ KEY = "rollout.speculative_tokens"
 
 
 def uses_head(config: Config) -> bool:
-    """Return whether engines draft with an MTP head. Without one, their drafts are n-grams."""
-    return bool(config.rollout.speculative_tokens) and _has_head(config.model.path)
+    """Return whether engines draft with an MTP head. Without one or a drafter, their drafts are n-grams."""
+    return bool(config.rollout.speculative_tokens) and not config.rollout.drafter and _has_head(config.model.path)
 
 
 @cache

@@ -14,6 +14,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from megarl.config.rollout import NO_DRAFTS
 from megarl.recipes.fields import RecipeFields
 from megarl.recipes.validation import mismatch_correction
 from megarl.runtime.log import ADVICE, CORRECTED, Severity
@@ -65,6 +66,10 @@ def _spread(values: np.ndarray) -> float:
 
 def _rejected_share(rejected: np.ndarray, kept: np.ndarray) -> float:
     return recent(rejected) / (recent(rejected + kept) or 1.0)
+
+
+def _share_of_break_even(break_even: np.ndarray, accepted: np.ndarray) -> float:
+    return recent(accepted / break_even)
 
 
 def _failed_share(errors: np.ndarray, calls: np.ndarray) -> float:
@@ -420,6 +425,16 @@ ALARMS = (
         "Raise rollout.gpu_memory_utilization or, with fewer rollout.engines, rollout.tensor_parallel_size (on CPUs, "
         "rollout.kv_cache_gib); keep rollout.load_balancing=auto.",
         above=0.5,
+    ),
+    Rule(
+        ADVICE,
+        "engines/break_even_length",
+        _share_of_break_even,
+        "Drafts yield only {value:.0%} of the tokens per decode step that would pay for them",
+        "Speculative decoding makes generation slower, by the planner's rates for an H100.",
+        f"Resume with a drafter that suits the present policy (rollout.drafter), or with {NO_DRAFTS}.",
+        below=1,
+        others=("engines/acceptance_length",),
     ),
     Rule(
         ADVICE,

@@ -9,6 +9,7 @@ from megarl.config import Config
 from megarl.config.model import ModelConfig
 from megarl.data.image_processor import image_processor
 from megarl.data.tokenizer import refuse_unconverted
+from megarl.models.drafter import drafter_folder
 from megarl.models.family import read_hf_config
 from megarl.models.storage.find_checkpoint import find_checkpoint
 from megarl.models.storage.find_model import base_folder, is_adapter, model_folder
@@ -21,7 +22,7 @@ from megarl.types import UserError
 
 
 def with_models(config: Config, resume: bool = False, *, weights: bool = True) -> Config:
-    """Return the config with model.path and model.reference as Hugging Face folders. Raises UserError."""
+    """Return the config with its policy, reference and drafter as Hugging Face folders. Raises UserError."""
     names = pinned_models(config) if resume else config.model
     found = {
         key: str(model_folder(name, f"model.{key}=", weights=weights))
@@ -29,7 +30,10 @@ def with_models(config: Config, resume: bool = False, *, weights: bool = True) -
         if (name := getattr(names, key))
     }
     model = with_base(names.model_copy(update=found), weights=weights)
-    return _with_trained_tokens(with_adapter_images(config.model_copy(update={"model": model})))
+    rollout = config.rollout
+    if rollout.drafter:
+        rollout = rollout.model_copy(update={"drafter": str(drafter_folder(rollout.drafter, weights=weights))})
+    return _with_trained_tokens(with_adapter_images(config.model_copy(update={"model": model, "rollout": rollout})))
 
 
 def _with_trained_tokens(config: Config) -> Config:

@@ -1,13 +1,16 @@
 """The number of drafts for each batch size, the engine's arguments for it, and the replay of recorded responses."""
 
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from published_drafters import drafter_folder
 from sync_table import H100, shipped
 
 from megarl.config import load_config
-from megarl.planner.drafts import GRAPH_TOKENS, Drafter
+from megarl.monitoring.trends import Trends
+from megarl.planner.drafts import GRAPH_TOKENS, Drafter, break_even_length
 from megarl.planner.engine_rates import engine_rates
 from megarl.planner.memory import ENGINE_GIB
 from megarl.planner.step_time import Lengths, cached_responses, compute_seconds
@@ -32,7 +35,7 @@ def test_every_batch_size_has_a_number_of_drafts_that_a_cuda_graph_covers(name):
     assert [size for first, last, _ in schedule for size in range(first, last + 1)] == [
         *range(1, config.rollout.max_sequences + 1)
     ]
-    options = speculation_options(config.rollout, {}, schedule, has_head=False)
+    options = speculation_options(config, {}, schedule)
     sizes = options.get("compilation_config", {}).get("cudagraph_capture_sizes")
     for fullest in (last * (1 + drafts) for _, last, drafts in schedule if drafts):
         assert fullest in sizes if sizes else fullest <= 512
@@ -63,8 +66,8 @@ def test_each_draft_takes_a_recurrent_state_of_the_cache():
 def test_the_users_own_graph_sizes_stay():
     config, _ = schedule_of("qwen3_4b")
     own = {"compilation_config": {"cudagraph_capture_sizes": [4, 8]}}
-    assert "compilation_config" not in speculation_options(config.rollout, own, [(1, 256, 2)], has_head=False)
-    changed = speculation_options(config.rollout, {"compilation_config": {"mode": 0}}, [(1, 250, 2)], has_head=False)
+    assert "compilation_config" not in speculation_options(config, own, [(1, 256, 2)])
+    changed = speculation_options(config, {"compilation_config": {"mode": 0}}, [(1, 250, 2)])
     assert changed["compilation_config"]["mode"] == 0
     assert changed["compilation_config"]["cudagraph_capture_sizes"][-1] == 750
 
@@ -83,8 +86,66 @@ def test_the_plan_follows_the_acceptance_and_carry_over_removes_the_tail():
         return compute_seconds(config, arch, memory, config.learner.world_size, H100, lengths)["generation"]
 
     plain, never, seldom, often = generation(), *(generation(DRAFTS, acceptance=tokens) for tokens in (1, 1.37, 2))
-    assert often < seldom == generation(DRAFTS) < plain < never < 1.05 * plain
+    assert often < seldom < plain == generation(DRAFTS) < never < 1.05 * plain
     assert generation(*CARRIED) < plain
+
+
+@pytest.fixture
+def dspark(tmp_path):
+    return f"rollout.drafter={drafter_folder(tmp_path, 'deepseek-ai/dspark_qwen3_4b_block7')}"
+
+
+def test_a_drafter_takes_weights_and_cache_of_every_worker(dspark):
+    (config, arch, plain), (with_drafter, _, drafting) = shipped("qwen3_4b"), shipped("qwen3_4b", dspark)
+    workers, hidden, vocabulary = config.rollout.tensor_parallel_size, 2560, 151936
+    layer, keys_and_values = hidden * (2 * 4096 + 2 * 1024 + 3 * 9728), 2 * 1024
+    sharded = 5 * (layer + keys_and_values * hidden) + 2 * vocabulary * hidden
+    whole = 5 * hidden * hidden + 2 * vocabulary * 256
+    expected = 2 * (sharded / workers + whole) / 2**30
+    assert drafting.engine_weights - plain.engine_weights == pytest.approx(expected, rel=1e-3)
+    assert drafting.longest == pytest.approx(plain.longest * (36 + 5) / 36)
+    tokens = [engine_rates(each, arch, plain, H100).cache_tokens for each in (config, with_drafter)]
+    assert tokens[1] == pytest.approx(tokens[0] * 36 / (36 + 5), abs=1)
+
+
+def test_a_drafters_gain_follows_its_acceptance_and_large_batches_get_fewer_drafts(dspark):
+    def generation(*settings, acceptance=None):
+        config, arch, memory = shipped("qwen3_4b", *settings)
+        return compute_seconds(config, arch, memory, 8, H100, Lengths(150, 8000, acceptance=acceptance))["generation"]
+
+    never, often = generation(dspark, acceptance=1), generation(dspark, acceptance=5)
+    assert often < generation(dspark) < generation() < never
+    config, arch, memory = shipped("qwen3_4b", dspark)
+    assert Drafter.of(config, arch).tokens(7) == pytest.approx(sum(0.73**draft for draft in range(8)))
+    assert [Drafter.of(config, arch, length).tokens(7) for length in (1, 5, 8)] == pytest.approx([1, 5, 8], abs=0.02)
+    counts = [
+        drafts for *_, drafts in Drafter.of(config, arch).schedule(engine_rates(config, arch, memory, H100), config)
+    ]
+    assert counts[0] == 7 > counts[-1]
+
+
+def test_a_block_costs_one_pass_however_many_drafts_are_verified_and_eagle_one_for_each(dspark, tmp_path):
+    def passes(setting, drafts):
+        config, arch, memory = shipped("qwen3_4b", setting)
+        rates, drafter = engine_rates(config, arch, memory, H100), Drafter.of(config, arch)
+        free = drafter.step_seconds(replace(rates, drafter=None), 1, 4000, drafts)
+        return (drafter.step_seconds(rates, 1, 4000, drafts) - free) / rates.drafter.step(1, 4000)
+
+    eagle = f"rollout.drafter={drafter_folder(tmp_path, 'deepseek-ai/eagle3_qwen3_4b_ttt7')}"
+    assert [passes(dspark, drafts) for drafts in (0, 1, 3)] == pytest.approx([1, 1, 1], rel=0.05)
+    assert [passes(eagle, drafts) for drafts in (0, 1, 3)] == pytest.approx([1, 1, 3], rel=0.05)
+
+
+@pytest.mark.parametrize(("share", "alarms"), [(0.9, 1), (1.1, 0)])
+def test_an_alarm_says_when_acceptance_has_fallen_below_break_even(dspark, share, alarms):
+    config, arch, _ = shipped("qwen3_4b", dspark)
+    break_even, trends, lines = break_even_length(config, arch), Trends(config), []
+    assert 1.2 < break_even < 2.5
+    for step in range(1, 30):
+        accepted = 3.4 if step < 12 else share * break_even
+        row = {"step": step, "engines/acceptance_length": accepted, "engines/break_even_length": break_even}
+        lines += trends.begun(row)
+    assert len(lines) == alarms and all("rollout.drafter=null" in line for line in lines)
 
 
 @pytest.mark.parametrize(

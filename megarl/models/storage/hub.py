@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import fcntl
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from fnmatch import fnmatch
 from pathlib import Path
@@ -46,23 +46,28 @@ def is_read(file: str) -> bool:
     return is_wanted and not any(fnmatch(file, pattern) for pattern in OTHER)
 
 
-def download(name: str, key: str = "model.path=", *, weights: bool = True) -> Path:
+def download(
+    name: str, key: str = "model.path=", *, weights: bool = True, weight_files: Sequence[str] = ("*.safetensors",)
+) -> Path:
     """Return the model's folder in the cache, after fetching what it lacks. Raises UserError, which begins with `key`.
 
     Of processes that share a cache, one downloads and the others wait.
     """
     from huggingface_hub import snapshot_download
 
-    repo, patterns = name.partition("@")[0], SMALL_FILES + ["*.safetensors"] * weights
+    def has_weights(folder: Path) -> bool:
+        return any(any(folder.glob(pattern)) for pattern in weight_files)
+
+    repo, patterns = name.partition("@")[0], [*SMALL_FILES, *(weight_files if weights else ())]
     try:
         commit = resolve(name, "model")
-        is_large = weights and not _has_weights(cache_folder(repo, "model") / "snapshots" / commit)
+        is_large = weights and not has_weights(cache_folder(repo, "model") / "snapshots" / commit)
         with _turn(repo, "model") if is_large else nullcontext():
             folder = Path(snapshot_download(repo, revision=commit, allow_patterns=patterns, ignore_patterns=OTHER))
-            if weights and not _has_weights(folder):
+            if weights and not has_weights(folder):
                 ask(repo, commit, "model")  # without the hub, the client returns what another program has left there
             before = cached_commit(name, "model")
-            if weights or not (before and _has_weights(folder.with_name(before))):  # else offline runs would lose them
+            if weights or not (before and has_weights(folder.with_name(before))):  # else offline runs would lose them
                 remember(name, commit, "model")
             _note_revision(name, commit)
         return folder
@@ -181,10 +186,6 @@ def _cache() -> Path:
 def _reference(name: str, kind: Kind) -> Path:
     repo, _, revision = name.partition("@")
     return cache_folder(repo, kind) / "refs" / (revision or "main")
-
-
-def _has_weights(folder: Path) -> bool:
-    return any(folder.glob("*.safetensors"))
 
 
 def _note_revision(name: str, commit: str) -> None:

@@ -13,8 +13,8 @@ from megarl.config.engine_hardware import engine_refusal
 from megarl.config.rollout import used_temperature
 from megarl.config.vllm_arguments import OF_PIXELS, check_known
 from megarl.models.decode_context import decode_context_size
+from megarl.models.drafter import most_drafts
 from megarl.models.family import architecture, config_corrections, is_recurrent, read_hf_config
-from megarl.models.mtp import uses_head
 from megarl.models.wrappers import engine_overrides
 from megarl.monitoring.profiling import FOLDER
 from megarl.planner.drafts import draft_schedule
@@ -118,8 +118,8 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
     if rollout.quantization != "none":
         unquantized = architecture(read_hf_config(model)).unquantized if (model / "config.json").is_file() else ()
         options |= quantization_options(rollout, config.data.images, unquantized)
-    schedule = draft_schedule(config, architecture(read_hf_config(model))) if rollout.speculative_tokens else []
-    return options | speculation_options(rollout, options, schedule, uses_head(config))
+    schedule = draft_schedule(config, architecture(read_hf_config(model))) if most_drafts(config) else []
+    return options | speculation_options(config, options, schedule)
 
 
 def _without_image_attention(model: Path) -> dict[str, Any]:
@@ -189,6 +189,8 @@ def check_engine_options(config: Config, on_gpu: bool, capability: tuple[int, in
         raise UserError("learner.lora.targets: on CPUs vLLM can't apply adapters of experts; use rollout.lora=merged")
     if drafts := rollout.speculative_tokens:
         raise UserError(f"rollout.speculative_tokens={drafts}: on CPUs vLLM would sample wrongly with drafts; use 0")
+    if rollout.drafter:
+        raise UserError("rollout.drafter: on CPUs vLLM would sample wrongly with drafts; use rollout.drafter=null")
     if rollout.expert_parallel:  # they ignore which experts are local, and read beyond their weights
         raise UserError("rollout.expert_parallel=true: vLLM's MoE kernels for CPUs don't support it; use false")
     if rollout.routing_replay and os.environ.get("VLLM_USE_V2_MODEL_RUNNER") != "1":

@@ -6,11 +6,14 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from megarl.config import Config
+from megarl.models.family import architecture, read_hf_config
 from megarl.models.weights import Manifest
+from megarl.planner.drafts import break_even_length
 from megarl.rollout.engines.engine import check_node_count, has_gpus
 from megarl.rollout.engines.messages import CallEngine, CallWorkers, Start, StartUpdate
 from megarl.rollout.engines.nodes import Nodes
@@ -205,7 +208,14 @@ class RolloutPool:
 
     def take_metrics(self) -> Metrics:
         """Return the engines/* metrics for the time since the last call, and reset the engines' usage counters."""
-        return usage_metrics([replica.take_usage() for replica in self.replicas])
+        metrics = usage_metrics([replica.take_usage() for replica in self.replicas])
+        if "engines/acceptance_length" in metrics and self._break_even:
+            metrics["engines/break_even_length"] = self._break_even
+        return metrics
+
+    @cached_property
+    def _break_even(self) -> float | None:
+        return break_even_length(self.config, architecture(read_hf_config(self.config.model.path)))
 
     def close(self) -> None:
         """Cancel unfinished coroutines, kill all engines, stop the event loop and close the pool's weight sync."""

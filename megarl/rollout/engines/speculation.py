@@ -1,4 +1,4 @@
-"""vLLM's arguments for speculative decoding, and the MTP head as a part of a worker's model."""
+"""vLLM's arguments for speculative decoding, and a worker's MTP head or drafter."""
 
 from __future__ import annotations
 
@@ -7,9 +7,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
-from megarl.config.rollout import RolloutConfig
+from megarl.config import Config
+from megarl.models.drafter import drafter_of, method_of, most_drafts
+from megarl.models.mtp import uses_head
 
 HEAD = "mtp_head"  # its name among the modules of `with_head`
 OF_HEAD = ("model_type", "architectures", "n_predict")  # keys of config.json by which vLLM builds a head
@@ -20,24 +22,31 @@ Overrides = dict[str, Any] | Callable[[Any], Any]
 
 
 def speculation_options(
-    rollout: RolloutConfig,
-    options: dict[str, Any],
-    schedule: Sequence[tuple[int, int, int]] = (),
-    has_head: bool = True,
+    config: Config, options: dict[str, Any], schedule: Sequence[tuple[int, int, int]] = ()
 ) -> dict[str, Any]:
     """Return the changes to these arguments of vllm.LLM for speculation, and for the CUDA graphs of large steps.
 
-    `schedule` has the drafts for each range of batch sizes; without it, all batches get rollout.speculative_tokens.
+    `schedule` has the drafts for each range of batch sizes; without it, all batches get the most.
     """
     changes: dict[str, Any] = {"per_request_spec_decode_metrics": "summary"}
-    if not rollout.speculative_tokens:
+    most, drafter = most_drafts(config), drafter_of(config)
+    if not most:
         return changes if options.get("speculative_config") else _larger_graphs(options, ())
-    drafts: dict[str, Any] = {"method": "mtp"} if has_head else {"method": "ngram_gpu", **LOOKUP}
-    drafts["num_speculative_tokens"] = rollout.speculative_tokens
-    if any(count != rollout.speculative_tokens for *_, count in schedule):
+    drafts: dict[str, Any] = {"num_speculative_tokens": most}
+    if any(count != most for *_, count in schedule):
         drafts["num_speculative_tokens_per_batch_size"] = [*schedule]
-    if has_head:
+    if drafter:
+        drafts |= {"method": drafter.method, "model": str(drafter.folder.absolute())}
+        drafts["draft_load_config"] = {"load_format": "hf"}  # else it would get dummy weights, like the policy
+        drafts["draft_sample_method"] = "probabilistic" if config.rollout.sample_drafts else "greedy"
+        changes["hf_overrides"] = partial(_for_policy_or_drafter, options["hf_overrides"], drafter.hf_overrides)
+        if drafter.block:  # its own pass has a whole block for every sequence
+            schedule = [*schedule, (1, config.rollout.max_sequences, most)]
+    elif uses_head(config):
+        drafts["method"] = "mtp"
         changes["hf_overrides"] = partial(_for_policy_and_head, options["hf_overrides"])
+    else:
+        drafts |= {"method": "ngram_gpu", **LOOKUP}
     return changes | {"speculative_config": drafts} | _larger_graphs(options, schedule)
 
 
@@ -52,6 +61,14 @@ def _larger_graphs(options: dict[str, Any], schedule: Sequence[tuple[int, int, i
     sizes = {1, 2, 4, *range(8, 256, 8), *range(256, 512, 16), *range(512, 1024, 32), *range(1024, max(fullest), 128)}
     sizes = {size for size in sizes if size < max(fullest)} | fullest
     return {"compilation_config": compilation | {"cudagraph_capture_sizes": sorted(sizes)}}
+
+
+def _for_policy_or_drafter(of_policy: Overrides, of_drafter: dict[str, Any], hf_config: Any) -> Any:
+    """vLLM applies one function to both configurations."""
+    if hf_config.model_type != "speculators" and not method_of(vars(hf_config)):
+        return _for_policy_and_head(of_policy, hf_config)
+    hf_config.update(of_drafter)
+    return hf_config
 
 
 def _for_policy_and_head(overrides: Overrides, hf_config: Any) -> Any:
@@ -76,3 +93,25 @@ def with_head(model: nn.Module, head: nn.Module | None) -> nn.Module:
     joined = copy.copy(model)
     joined._modules = {**model._modules, HEAD: head}
     return joined
+
+
+class DrafterBackup:
+    """A host copy of the tensors that a worker's drafter doesn't share with the policy, which a sleep discards.
+
+    Some are neither parameters nor buffers, such as DFlash's fused key and value projections.
+    """
+
+    def __init__(self, drafter: nn.Module | None, policy: nn.Module) -> None:
+        shared = set(policy.modules())
+        self.tensors: dict[str, Tensor] = {}  # on the GPU
+        for path, module in drafter.named_modules(prefix="drafter") if drafter else ():
+            attributes = vars(module) | dict(module.named_parameters(recurse=False))
+            for name, value in attributes.items() if module not in shared else ():
+                if isinstance(value, Tensor) and value.is_cuda and value.numel() and name != "kv_cache":
+                    self.tensors[f"{path}.{name}"] = value.data
+        self._copies = {name: tensor.cpu() for name, tensor in self.tensors.items()}
+
+    def restore(self) -> None:
+        """Copy the values back in place, since CUDA graphs hold the tensors' addresses."""
+        for name, tensor in self.tensors.items():
+            tensor.copy_(self._copies[name])

@@ -11,7 +11,7 @@ from vllm.platforms import current_platform
 
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.latent_attention import correct_latent_attention
-from megarl.rollout.engines.speculation import with_head
+from megarl.rollout.engines.speculation import DrafterBackup, with_head
 from megarl.rollout.engines.vllm_decode_context import always_read_cache
 from megarl.rollout.engines.vllm_releases import find_graphs_for_all_drafts
 from megarl.rollout.weight_sync.receiver import Assignment, Receiver
@@ -53,11 +53,14 @@ class Extension:
 
     def prepare_sync(self, manifest: dict[str, Any]) -> None:
         """Trace the model's loaders."""
-        model = with_head(self.get_model(), self.get_draft_model() if manifest["mtp"] else None)
+        draft_model = self.get_draft_model() if self.vllm_config.speculative_config else None
+        model = with_head(self.get_model(), draft_model if manifest["mtp"] else None)
+        self._sync_drafter = DrafterBackup(None if manifest["mtp"] else draft_model, model)
         dtype = self.vllm_config.model_config.dtype
         with set_current_vllm_config(self.vllm_config):
             self._sync_model = EngineModel(model, Manifest(**manifest), dtype, self.device)
-        self._sync_verifier = WeightVerifier(model, dtype, self.device, self._sync_model.adapters.buffers)
+        adapters = self._sync_model.adapters.buffers
+        self._sync_verifier = WeightVerifier(model, dtype, self.device, adapters, self._sync_drafter.tensors)
 
     def call_sync(self, method: str, arguments: list[Any] | None) -> Any:
         """Call a `sync_` method with this worker's argument. A failed sync is returned, not raised: vLLM would take
@@ -82,6 +85,7 @@ class Extension:
         assert self._sync_receiver, "connect comes first"
         self._sync_verifier.forget(self._sync_receiver.only_adapters)
         receipt = self._sync_receiver.receive()
+        self._sync_drafter.restore()
         if self.device.type == "cuda":
             torch.cuda.empty_cache()  # the KV cache is about to need what staging took
         return receipt
