@@ -109,7 +109,7 @@ def test_the_pods_train_the_readmes_config_from_their_volume_and_download_nothin
     config["schedule"]["prompts_per_step"], config["rollout"]["max_response_tokens"] = 4, 24
     config["reward"] = {"name": "mine:score"}
     for steps in (1, 2):
-        config["run"]["steps"] = steps
+        config["run"] = {"steps": steps}
         (volume / "config.yaml").write_text(json.dumps(config))
         hub.requests.clear()
         statuses, output = run_pods(volume)
