@@ -22,9 +22,9 @@ _SCREENED = 64  # up to so many evaluation problems with one answer, their clues
 _LONG_WORDS, _SAME_WORDS = 20, 0.9  # a text of so many words is nearly the same as one with this share of them
 _TYPESETTING = re.compile(
     r"\\(?:left|right|displaystyle|(?:text|math)(?:bf|it|rm)?|q?quad)(?![a-z])|\\[(),;:! \[\]]|[$~]"
-    r"|(?<=\\)[dt](?=frac|binom)|(?<=[\w$)}])[.,;:?](?=\s|\Z)"
+    r"|(?<=\\)(?:[dt](?=frac|binom)|[cl](?=dots))|(?<=[\w$)}])(?:[.,;:?](?=\s|\Z|\$|\\[])])| \?\Z)"
 )
-_BRACED = re.compile(r"\{\s*(\w+)\s*\}")
+_BRACED = re.compile(r"\{\s*(\\?\w+)\s*\}")
 _SPACING = re.compile(r"(?<![0-9]) | (?![0-9])")  # 1 1/2 isn't 11/2
 _INTEGER = re.compile(r"0*([0-9]+)(?:\.0*)?")
 _NUMBER, _WORD = re.compile(r"[0-9]+"), re.compile(r"[a-z]+")

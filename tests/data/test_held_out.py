@@ -45,6 +45,8 @@ def copied_rows(train, held_out, *overrides):
         ("What is twice $42$?", "what is  twice 42", True),
         (r"Find \(\dfrac{168}{2}\).", r"Find $\frac{168}2$", True),
         (r"Solve $\left(x^{2}\right) = 7056$.", "Solve (x²) = 7056.", True),
+        (r"Find \[\sin 4^\circ + \dots + x.\]", r"Find $\sin 4^{\circ}+\cdots+x$.", True),
+        ("What is $|m - n|$?", r"What is $\left| m - n \right|$ ?", True),
         (STORY.replace("farmer", "grocer"), STORY, True),
         (STORY.replace("12", "21").replace("7", "4"), STORY, False),
         ("Ann has 12 bags of 7 pens. How many pens?", "Bob has 12 bags of 7 pens. How many pens?", False),
