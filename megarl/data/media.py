@@ -69,7 +69,8 @@ class UnseenMedia:
             elif self._takes_images:
                 self.image_column = name
             else:
-                self._add(kind, f"{words}; set data.images=true" + " and data.image_key" * (not column))
+                keys = "data.images=true" if column else "data.images=true and data.image_key"
+                self._add(kind, f"{words}; set {keys}")
 
     def report(self) -> None:
         for kind, count in self._counts.items():
