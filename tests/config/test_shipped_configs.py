@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from chat_templates import TEMPLATES, tokenizer_for
 from config_table import ONE_GPU, PAGE, planned_hours, planned_layout, table
 from published_data import ANSWER, ROWS, push_data_sets
 from published_models import COLOCATED, MODELS, WITH_IMAGES, published_files, shrunk_qwen
@@ -18,6 +19,7 @@ from megarl.config.shipped import CONFIGS
 from megarl.data.loading import load_splits
 from megarl.data.tasks import load_tasks
 from megarl.planner.search import refusal_of
+from megarl.preflight import check_run
 from megarl.types import UserError
 
 ON_GPUS = [*MODELS, *WITH_IMAGES]
@@ -80,6 +82,29 @@ def test_its_data_loads_in_the_published_layout(name, hub):
     for problem in (*splits["train"], *splits["eval"]):
         assert "What is " in problem.text and problem.answer.strip("$") == ANSWER
         assert len(problem.images) == config.data.images
+
+
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=[pytest.mark.needs("bwrap")] * (name == "qwen3_4b_code"))
+        for name in (*MODELS, "eval_paper")
+        if name != "qwen3_5_4b_terminal"
+    ],
+)
+def test_no_check_of_its_data_prompts_or_reward_refuses_it(name, hub, tmp_path, monkeypatch):
+    """With its published config.json, but a tokenizer of bytes. The checks of GPUs can't pass here."""
+    monkeypatch.setattr("megarl.preflight.check_machine", lambda *_, **__: None)
+    push_data_sets(hub)
+    tokenizer = tokenizer_for(TEMPLATES["qwen3"])
+    tokenizer.save_pretrained(model := tmp_path / "model")
+    keys = MODELS["llama_3_2_3b" if name == "eval_paper" else name][1] | {"eos_token_id": tokenizer.eos_token_id}
+    (model / "config.json").write_text(json.dumps(keys))
+    few_rows = ["schedule.prompts_per_step=16", "schedule.minibatch_prompts=16"]
+    config = load_config(name, [f"model.path={model}", "learner.precision_aware_optimizer=false", *few_rows])
+    assert check_run(config, "eval" if name == "eval_paper" else "train", resume=False, weights=False)["eval"]
 
 
 @pytest.mark.full
