@@ -38,8 +38,11 @@ def score_contradictions(config: Sections, is_trained: bool = True) -> Iterator[
 def ignored_reward(config: Sections) -> str | None:
     """Return the warning for an environment that gives a score, if the user has chosen a reward that this replaces."""
     reward = config.reward
-    is_chosen = reward.name != RewardConfig().name or reward.lenient
-    if not is_chosen or not config.environment.may_replace(reward.name):
+    set_keys = reward.model_fields_set
+    has_recorded_default = reward.name == RewardConfig().name and "lenient" in set_keys and not reward.lenient
+    if not set_keys & {"name", "lenient"} or has_recorded_default:  # a recorded config sets every key
+        return None
+    if not config.environment.may_replace(reward.name):
         return None
     return (
         f"reward.name={reward.name} is ignored where {config.environment.setting} gives the score; to use both, set "

@@ -91,7 +91,16 @@ def sections_of(name: str, task: TaskConfig, top: Any) -> dict[str, Any]:
             sections[key] = validated(type(inherited) if inherited else TeacherConfig, values, (key,))
         if inherited:  # an inherited default stays unset
             sections[key].model_fields_set.intersection_update({*own, *inherited.model_fields_set})
+    if "name" not in task.reward and _uses_top_reward(top):  # so it is no mistake if this task's score replaces it
+        sections["reward"] = sections.get("reward", top.reward).model_copy()
+        sections["reward"].model_fields_set.difference_update({"name", "lenient"})
     return sections
+
+
+def _uses_top_reward(top: Any) -> bool:
+    """Return whether a task inherits the reward, and has no environment that may score."""
+    environments = [task.environment for task in top.tasks.values() if "name" not in task.reward]
+    return any(not top.environment.model_copy(update=keys).may_score for keys in environments)
 
 
 def unused_keys(config: Any) -> list[str]:

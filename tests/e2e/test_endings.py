@@ -28,7 +28,7 @@ DEAD_ENGINE = "engine 0.1 generation 60," + ",".join(f"engine 0.{life} generatio
 SETTINGS = {
     "rl": ("train", "rl.yaml"),
     "separate": ("train", "rl.yaml", "rollout.placement=disaggregated"),
-    "episodes": ("train", "rl.yaml", "environment.name=plugin:play", "reward.name=math"),
+    "episodes": ("train", "rl.yaml", "environment.name=plugin:play", "reward.name=environment"),
     "sft": ("sft", "sft.yaml"),
 }
 

@@ -8,6 +8,7 @@ import pytest
 
 from megarl.commands.api import launch
 from megarl.config import dump_config, load_config
+from megarl.config.scores import ignored_reward
 from megarl.data.prompts import checked_prompts, prompt_texts
 from megarl.data.tasks import load_tasks
 from megarl.data.tokenizer import load_tokenizer
@@ -158,3 +159,19 @@ def test_a_mistyped_name_makes_no_task_without_a_word(capsys):
         load_config("tasks.yaml", ["tasks.third.data.train=a/test.jsonl"])
     assert "sums2" in load_config("tasks.yaml", ["tasks.sums2={weight: 0}"]).tasks
     assert "sums2" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", ["math", "countdown"])
+def test_a_named_reward_is_not_ignored_if_one_task_that_inherits_it_uses_it(name):
+    def is_ignored(*overrides):
+        playing = [f"reward={{name: {name}}}", "tasks.tests.reward={}", "tasks.tests.environment.name=mine:play"]
+        return bool(ignored_reward(load_config("tasks.yaml", [*playing, *overrides]).of_tasks["tests"]))
+
+    assert not is_ignored()
+    assert is_ignored(f"tasks.tests.reward.name={name}") and is_ignored("tasks.sums.reward.name=format")
+
+
+def test_a_recorded_default_reward_is_not_a_named_one():
+    config = load_config("quickstart", ["environment.name=mine:play"])
+    Path("recorded.yaml").write_text(dump_config(config))
+    assert not ignored_reward(config) and not ignored_reward(load_config("recorded.yaml"))
