@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable
-from functools import lru_cache
 from typing import Any
 
 SHORTEST = 6  # characters of a value that is looked for in other texts
@@ -27,13 +26,14 @@ _HARMLESS_NAME = re.compile(
 )
 # Under an ambiguous name, a secret has the first form, but not the second, which is that of columns and metrics.
 _KEY_LIKE = re.compile(r"(?:(?:Basic|Bearer|Token) )?(?:\$\{[A-Z\d_]+}|\w[!-~]{7,})", re.ASCII)
-_WORD = r"(?:(?:[A-Z]?[a-z]{1,13})(?:[A-Z][a-z]{2,12})*|[a-z\d]{1,5})"
+# The alternatives exclude each other, or a failing match would take exponential time in the number of words.
+_WORD = r"(?:(?:[A-Z]?[a-z]{1,13})(?:[A-Z][a-z]{2,12})*|(?=[a-z]*\d)[a-z\d]{1,5})"
 _WORDS = re.compile(rf"{_WORD}(?:[_./@]{_WORD})*")
 _BASE64 = re.compile(r"(?=.*\d)(?=.*[A-Z])[A-Za-z\d+/]{32,}=*")  # which may begin like a path
 NUMBER = re.compile(r"[\d.:]{,12}")  # as in micro_batch_tokens=16777216
 _URL_NAME = re.compile(r"(?:url|uri|endpoint|webhook|proxy)s?$")
 _URL = re.compile(r"(?P<scheme>\b\w+://)(?:(?P<user>[^\s/?]+)@)?(?P<host>[^\s/?#]+)(?P<path>[^\s?#]*)")
-_RANDOM_SEGMENT = re.compile(r"[^/]*(?:(?=[a-z]*[A-Z\d])[A-Za-z\d]{20}|[\da-f-]{36}|\$\{\w*(?:KEY|TOKEN|SECRET)})[^/]*")
+_RANDOM_PART = re.compile(r"(?![a-z]{20})[A-Za-z\d]{20}|[\da-f-]{36}|\$\{\w*(?:KEY|TOKEN|SECRET)}")
 _ASSIGNMENT = re.compile(
     r"""(?<![\w-])(?P<name>[\w-]+)(?P<sign>=['"]?|['"]?: ?['"]?(?:Basic |Bearer |Token )?(?=[\w+.-]{12}|\$\{\w+_))"""
     r"""(?P<value>[^\s&;,'"()=]+=*)"""
@@ -72,7 +72,7 @@ def map_secrets_in_text(text: str, replace: Callable[[str], str]) -> str:
     def in_url(url: re.Match[str]) -> str:
         user, colon, password = (url["user"] or "").rpartition(":")
         credentials = f"{user}{colon}{replace(password)}@" if url["user"] else ""
-        segments = (replace(part) if _RANDOM_SEGMENT.fullmatch(part) else part for part in url["path"].split("/"))
+        segments = (replace(part) if _RANDOM_PART.search(part) else part for part in url["path"].split("/"))
         return url["scheme"] + credentials + url["host"] + "/".join(segments)
 
     def in_assignment(pair: re.Match[str]) -> str:
@@ -95,7 +95,6 @@ def is_secret(name: str, value: object) -> bool:
     return bool(_KEY_LIKE.fullmatch(value)) and not _WORDS.fullmatch(value)
 
 
-@lru_cache(maxsize=4096)
 def is_key_variable(name: str, value: str) -> bool:
     """Return whether an environment variable has a secret's name, and a value that is no word, number, path or URL."""
     if not is_secret(name, value.lstrip("/+")) or not re.fullmatch(r"(?:\w+ )?[!-~]{8,}", value):

@@ -7,6 +7,7 @@ import re
 import sys
 import traceback
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Any
 from urllib.parse import quote, unquote
 
@@ -68,17 +69,29 @@ def redacted(text: str) -> str:
 
     Call this before the text is shortened, which could leave a part of a key.
     """
-    values = [value.strip() for name, value in os.environ.items() if is_key_variable(name, value.strip())]
-    keys = [value.split()[-1] for value in values]  # without "Bearer"
-    for key in sorted(keys, key=len, reverse=True):
-        for form in (key, quote(key), quote(key, safe="")):
-            text = text.replace(form, HIDDEN)
 
     def hide(part: str) -> str:
         is_harmless = len(part) < SHORTEST or NUMBER.fullmatch(part) or part.startswith(("$", HIDDEN))
         return part if is_harmless else HIDDEN
 
-    return map_secrets_in_text(text, hide)
+    return map_secrets_in_text(without_known_keys(text), hide)
+
+
+def without_known_keys(text: str) -> str:
+    """Hide only the keys that the environment's variables hold. In a text for the policy, nothing may be guessed."""
+    keys = {key for name, value in os.environ.items() for key in _keys_of_variable(name, value.strip())}
+    for key in sorted(keys, key=len, reverse=True):
+        for form in (key, quote(key), quote(key, safe="")):
+            text = text.replace(form, HIDDEN)
+    return text
+
+
+@lru_cache(maxsize=4096)
+def _keys_of_variable(name: str, value: str) -> list[str]:
+    """Return a variable's value, without "Bearer", if it is a key; else its secret parts, such as a URL's password."""
+    if is_key_variable(name, value):
+        return value.split()[-1:]
+    return [part for part in secrets_in(value, "arguments.text") if is_key_variable("password", part)]
 
 
 def print_traceback() -> None:
@@ -133,10 +146,13 @@ class Secrets:
         self._url, self._values = url, sorted((one for one in long if not PLAIN.fullmatch(one)), key=len, reverse=True)
 
     def hide(self, text: str) -> str:
+        return redacted(self.hide_known(text))
+
+    def hide_known(self, text: str) -> str:
         text = text.replace(self._url, _public_url(self._url))
         for value in self._values:
             text = text.replace(value, HIDDEN)
-        return redacted(text)
+        return without_known_keys(text)
 
     def line(self, words: object) -> str:
         return " ".join(self.hide(str(words)).split())

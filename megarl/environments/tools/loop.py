@@ -21,7 +21,7 @@ from megarl.environments.tools.signatures import signature_of
 from megarl.environments.tools.tool import Illustrated, Offer, Schema, Tool, ToolFailed, ToolUnavailable
 from megarl.plugins.images import has_image, hides_image, in_parts, marked, with_pixels
 from megarl.plugins.loader import Unusable, load_function, number_of
-from megarl.runtime.secrets import print_traceback, redacted
+from megarl.runtime.secrets import print_traceback, without_known_keys
 from megarl.sample_endings import Ending
 from megarl.types import Image, ServiceDown
 
@@ -114,7 +114,7 @@ class ToolLoop:
             message = str(error)
             if not isinstance(error, ToolFailed):  # which has no key, and may quote the policy's own program
                 print_traceback()
-                message = redacted(message)
+                message = without_known_keys(message)
             result = {"error": message or type(error).__name__}
             failure = message.strip().rpartition("\n")[2] if isinstance(error, ToolFailed) else error
         # Both restart the clock: the limit is for each call, and the turn's next one may have waited for this.

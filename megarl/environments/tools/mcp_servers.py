@@ -97,7 +97,7 @@ class Server:
             texts.append(json.dumps(result.structured_content, ensure_ascii=False))
             images.append(None)
         if result.is_error:
-            raise ToolFailed(self._secrets.hide("\n".join(texts)))
+            raise ToolFailed(self._secrets.hide_known("\n".join(texts)))
         parts = [part for image, text in zip(images, texts, strict=True) for part in ("\n", image or text)]
         return Illustrated(parts[1:], "\n".join(texts)) if any(images) else "\n".join(texts)
 
