@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from itertools import repeat
 from typing import Any
 
 import numpy as np
@@ -39,10 +40,13 @@ def _parquet_batches(file: DataFile) -> Iterator[Any]:
             if not (count := group.num_rows):
                 continue
             where = f"{file.path}:{read + 1}" if count == 1 else f"{file.path}: a row of {read + 1} to {read + count}"
-            if group.total_byte_size > count * limits.MAX_SIZE:
-                raise limits.too_large(where)
-            if sum(group.column(i).num_values for i in range(group.num_columns)) > count * limits.MAX_VALUES:
-                raise limits.too_many_values(where)
+            values = sum(group.column(i).num_values for i in range(group.num_columns))
+            is_too_large = group.total_byte_size > count * limits.MAX_SIZE
+            if is_too_large or values > count * limits.MAX_VALUES:  # its other rows can't be decoded without that one
+                read += count
+                error = limits.too_large(where) if is_too_large else limits.too_many_values(where)
+                yield from repeat(limits.SkippedRow(error), count)
+                continue
             # A value that repeats is stored once, so the group's size can understate that of its rows.
             first = next(table.iter_batches(1, [index], use_threads=False)).nbytes
             size = BATCH_BYTES // max(group.total_byte_size // count, first, 1)
@@ -69,11 +73,17 @@ def _rows(file: DataFile, kind: str, batches: Iterable[Any]) -> Iterator[tuple[i
     number, convert = 0, None
     try:
         for batch in batches:
+            if isinstance(batch, limits.SkippedRow):
+                number += 1
+                yield number, batch
+                continue
             if convert is None:
                 convert = row_converter(str(file.path), batch.schema)
             for part in _parts(batch):
                 if part.nbytes > limits.MAX_SIZE and part.num_rows == 1:
-                    raise limits.too_large(f"{file.path}:{number + 1}")
+                    number += 1
+                    yield number, limits.SkippedRow(limits.too_large(f"{file.path}:{number}"))
+                    continue
                 for row in part.to_pylist():
                     number += 1
                     yield number, convert(row)

@@ -45,7 +45,10 @@ _DECODER = json.JSONDecoder(object_pairs_hook=_object, parse_float=_float)
 
 
 def json_lines(file: DataFile) -> Iterator[tuple[int, Row]]:
-    for number, line in file.lines(newline="\n"):
+    for number, line in file.lines(newline="\n", skips=True):
+        if not line:
+            yield number, limits.SkippedRow(limits.too_large(f"{file.path}:{number}"))
+            continue
         if line.isspace():
             continue
         start = _after_space(line, line[0] == "\ufeff")  # files that were joined may each have a byte order mark
@@ -53,6 +56,8 @@ def json_lines(file: DataFile) -> Iterator[tuple[int, Row]]:
             row, end = _parse(file, number, line, start)
             if (end := _after_space(line, end)) < len(line):
                 raise json.JSONDecodeError("Extra data", line, end)
+        except limits.TooLarge as error:
+            row = limits.SkippedRow(error)
         except json.JSONDecodeError as error:
             fix = "" if line[start] == "{" or number > 1 else ", or a file name that ends in .csv or .tsv"
             if "escape" in error.msg:

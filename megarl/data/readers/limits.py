@@ -12,14 +12,25 @@ MAX_OBJECTS = 2_000_000  # strings, lists and mappings among the values of a JSO
 MAX_DEPTH = 100
 
 
-def too_large(where: str) -> UserError:
-    return UserError(
+class TooLarge(UserError):
+    """A row exceeds a limit on its size."""
+
+
+class SkippedRow(dict[str, Any]):
+    """Holds the place of a row that was too large to read, so that the others keep their numbers."""
+
+    def __init__(self, error: TooLarge) -> None:
+        self.reason = str(error)
+
+
+def too_large(where: str) -> TooLarge:
+    return TooLarge(
         f"{where} is larger than {MAX_SIZE >> 20} MiB, the limit for a row; shorten or remove it{_or_split(where)}"
     )
 
 
-def too_many_values(where: str) -> UserError:
-    return UserError(
+def too_many_values(where: str) -> TooLarge:
+    return TooLarge(
         f"{where} has more than {MAX_VALUES:,} values, or {MAX_OBJECTS:,} strings, lists and mappings, the limit for a "
         f"row; store that column as one string{_or_split(where)}"
     )

@@ -81,14 +81,18 @@ class DataFile:
             except UnicodeDecodeError:
                 raise UserError(f"{self.path} is not {self.encoding.upper()} text; save the file as UTF-8") from None
 
-    def lines(self, newline: str) -> Iterator[tuple[int, str]]:
-        """Yield (number, line). Raises UserError for a line over the size limit, without reading it whole."""
+    def lines(self, newline: str, skips: bool = False) -> Iterator[tuple[int, str]]:
+        """Yield (number, line). A line over the size limit raises UserError, or with `skips` is yielded as ""."""
         number = 0
         with self.text(newline) as text:
             while line := text.readline(limits.MAX_SIZE + 1):
                 number += 1
                 if len(line) > limits.MAX_SIZE:
-                    raise limits.too_large(f"{self.path}:{number}")
+                    if not skips:
+                        raise limits.too_large(f"{self.path}:{number}")
+                    while line and not line.endswith("\n"):
+                        line = text.readline(START)
+                    line = ""
                 self.check_decoded(number, line)
                 yield number, line
 
