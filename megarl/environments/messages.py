@@ -13,6 +13,7 @@ from typing import Any, Literal
 
 from megarl.sample_endings import Ending
 from megarl.services.waits import Wait
+from megarl.workers.parcels import Parcel
 
 Turn = dict[str, Any]  # a message of a conversation: role, content
 Parse = Literal["nothing", "reasoning", "tools"]  # what to parse out of a turn; tools: reasoning too
@@ -50,6 +51,7 @@ class Begin:
     states_key: int = 0  # names the callbacks' states
     states: str | None = None  # as JSON; None: they are among the last KEPT_STATES that this process has got
     max_result_characters: int | None = None
+    row: Parcel | None = None  # has `answer` and `columns`, in place of those fields
 
 
 @dataclass(frozen=True)
@@ -265,6 +267,12 @@ class Metric:
     number: int
     name: str
     value: float
+
+
+@dataclass(frozen=True)
+class Tested:
+    number: int
+    output: str  # the end of what the task's tests have printed
 
 
 @dataclass(frozen=True)

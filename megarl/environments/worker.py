@@ -81,6 +81,7 @@ async def serve(stream: Stream, play: Callable[[Episode], Any], seconds: float) 
     """
     playing: dict[int, tuple[Episode, asyncio.Task[None]]] = {}
     states: dict[int, Any] = {}
+    rows: dict[int, bytes] = {}
     activity = Activity(stream.send_now, seconds)
     while True:
         try:
@@ -91,6 +92,9 @@ async def serve(stream: Stream, play: Callable[[Episode], Any], seconds: float) 
             case Begin(number):
                 if message.states is not None:
                     states = dict([*states.items(), (message.states_key, json.loads(message.states))][-KEPT_STATES:])
+                if message.row:
+                    answer, columns = message.row.opened(rows)
+                    message = replace(message, answer=answer, columns=columns)
                 episode = Episode(message, stream.send_now, states.get(message.states_key))
                 token = CURRENT.set(episode)  # which the task inherits
                 task = asyncio.create_task(_play(play, episode, number))

@@ -7,6 +7,7 @@ from typing import Any
 
 from megarl.rewards.scoring import Score, Settings
 from megarl.services.waits import Wait
+from megarl.workers.parcels import Parcel
 
 
 @dataclass(frozen=True)
@@ -31,8 +32,9 @@ class Loaded:
 @dataclass(frozen=True)
 class Call:
     number: int
-    argument: Any  # a Batch for a scorer, else (answer, reference)
+    argument: Any  # (answer, reference); with a `prompt`, the other fields of a scorer's Batch
     cpu_seconds: float
+    prompt: Parcel | None = None
 
 
 @dataclass(frozen=True)

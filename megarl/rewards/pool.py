@@ -19,14 +19,16 @@ from typing import Any, TypeVar
 from megarl.plugins.loader import ENVIRONMENT
 from megarl.plugins.snapshot import Snapshot
 from megarl.rewards import Reward, parts_of, reward_named
+from megarl.rewards.group import Group
 from megarl.rewards.messages import Load, Loaded
-from megarl.rewards.process import NoVerdict, Workers
-from megarl.rewards.scoring import Batch, Completion, Limits, Score, Settings, TrainerState, prompt_of
+from megarl.rewards.process import NoVerdict, SharedBatch, Workers
+from megarl.rewards.scoring import Batch, Completion, Limits, Score, Settings, prompt_of
 from megarl.runtime.harmful import Harmful
 from megarl.runtime.log import CORRECTED
 from megarl.runtime.terminal import harmful, warn_once
 from megarl.types import Prompt, RewardStatus, UserError
 from megarl.workers.background import Background
+from megarl.workers.parcels import Shared
 from megarl.workers.process import Node
 
 CACHED_VERDICTS = 1 << 14
@@ -57,27 +59,6 @@ class Verdict:
 def worker_count(cores: int) -> int:
     """Return how many reward workers to run on a machine with this many cores, which it shares with other work."""
     return min(max(cores // CORES_PER_WORKER, 1), MAX_WORKERS)
-
-
-class Group:
-    """The responses to one prompt. A batched reward waits until all were passed to the pool's `submit` or `skip`."""
-
-    def __init__(self, prompt: Prompt, size: int, state: TrainerState | None = None) -> None:
-        self.prompt = prompt
-        self.state = state or TrainerState()
-        self.completions: dict[int, Completion] = {}
-        self.environment_scores: dict[int, float] = {}  # by index, for the term `environment`
-        self.complete = asyncio.Event()  # set once all `size` responses have been added or skipped
-        self.calls: dict[str, asyncio.Task[dict[int, Score]]] = {}  # by name, the one call of each batched reward
-        self._missing_responses = size
-
-    def add(self, index: int, completion: Completion | None) -> None:
-        """Store the group's response `index`, or count it as skipped if None. The last response sets `complete`."""
-        if completion is not None:
-            self.completions[index] = completion
-        self._missing_responses -= 1
-        if not self._missing_responses:
-            self.complete.set()
 
 
 class RewardPool:
@@ -357,7 +338,7 @@ class RewardPool:
                 group_scores = await asyncio.shield(group.calls[name])
                 score = group_scores[index]
             else:
-                (score,) = await self._call_worker(name, Batch(group.prompt, [completion], group.state))
+                (score,) = await self._call_worker(name, self._batch(group, [index]))
         except NoVerdict as failure:
             is_shared = name in group.calls and len(group.completions) > 1  # then any response may have caused it
             return self._failed(failure.status, str(failure), failure.may_be_policys and not is_shared)
@@ -371,18 +352,22 @@ class RewardPool:
         """Wait for the whole group, and return its scores by response index from one call of batched reward `name`."""
         await group.complete.wait()
         indices = sorted(group.completions)
-        batch = Batch(group.prompt, [group.completions[index] for index in indices], group.state)
-        scores = await self._call_worker(name, batch, len(indices))
+        scores = await self._call_worker(name, self._batch(group, indices), len(indices))
         return dict(zip(indices, scores, strict=True))
 
-    async def _call_worker(self, name: str, argument: Batch | Question, responses: int = 1) -> list[Score]:
+    def _batch(self, group: Group, indices: list[int]) -> SharedBatch:
+        batch = Batch(group.prompt, [group.completions[index] for index in indices])
+        if self._python:
+            batch = batch.without_numpy()
+        group.shared_prompt = group.shared_prompt or Shared(batch.prompt)
+        return SharedBatch(group.shared_prompt, batch.completions, group.state)
+
+    async def _call_worker(self, name: str, argument: SharedBatch | Question, responses: int = 1) -> list[Score]:
         """Have a worker of the reward part `name` score a batch or a question, and count the call in `checked`.
 
         Return one score per response. The time limits grow with `responses`. Raises NoVerdict if the call fails.
         """
         self.checked += 1
-        if self._python and isinstance(argument, Batch):
-            argument = argument.without_numpy()
         return await self._workers[name].call(argument, responses)
 
     async def _compare_alternatives(self, name: str, answer: str, alternatives: list[list[Question]]) -> Verdict:

@@ -13,16 +13,17 @@ from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from megarl.plugins.snapshot import Snapshot
 from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Failed, Load, Loaded, Waiting
-from megarl.rewards.scoring import Limits, Score
+from megarl.rewards.scoring import Completion, Limits, Score, TrainerState
 from megarl.runtime.log import CORRECTED, lasting_alarm
 from megarl.runtime.phases import report_progress
 from megarl.services.waits import note_wait
 from megarl.types import RewardStatus, ServiceDown, UserError
 from megarl.workers.failures import FailureCause, WorkerDied
+from megarl.workers.parcels import Shared
 from megarl.workers.process import HERE, Node, WorkerHandle, WorkerSpec
 from megarl.workers.user_code import load_code, waited_for_core
 
@@ -41,6 +42,14 @@ class NoVerdict(Exception):
     def __init__(self, status: RewardStatus, reason: str, may_be_policys: bool = True) -> None:
         super().__init__(reason)
         self.status, self.may_be_policys = status, may_be_policys
+
+
+class SharedBatch(NamedTuple):
+    """An argument that a scorer gets as a Batch."""
+
+    prompt: Shared
+    completions: Sequence[Completion]
+    state: TrainerState
 
 
 @dataclass(eq=False)
@@ -67,6 +76,7 @@ class _Worker:
     stuck: str = ""  # why it was killed
     waited: float = 0.0  # for a core, when its clocks last moved
     done: list[int] = field(default_factory=list)  # the calls that have ended since then
+    prompts: dict[int, int] = field(default_factory=dict)  # that it keeps, as `Shared.parcel` notes them
 
     def takes(self, call: _Call) -> bool:
         is_free = self.process is not None and self.computes is None and not self.retired
@@ -151,7 +161,12 @@ class Workers:
         worker.calls[number], call.seconds, call.cancelled = call, 0.0, False
         worker.served += 1
         self._running += 1
-        worker.process.stream.send(Call(number, call.argument, call.cpu_seconds))
+        argument, prompt = call.argument, None
+        if isinstance(argument, SharedBatch):
+            opens_our_files = worker.node is HERE and not self._spec.python  # which may run in a container
+            prompt = argument.prompt.parcel(None if opens_our_files else worker.prompts)
+            argument = argument.completions, argument.state
+        worker.process.stream.send(Call(number, argument, call.cpu_seconds, prompt))
         if not self._watches:
             self._watches = True
             self._start(self._watch())

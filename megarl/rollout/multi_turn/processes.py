@@ -53,6 +53,7 @@ class Process:
         self._process, self.stream, self._on_trouble = process, process.stream, on_trouble
         self.episodes: dict[int, asyncio.Queue[Any]] = {}
         self.states_keys = deque[int](maxlen=KEPT_STATES)  # of the callbacks' states that it holds
+        self.rows: dict[int, int] = {}  # that it keeps, as `Shared.parcel` notes them
         self.is_lost = False  # it has ended, or has been told to
         self.is_retired = False  # it gets no new episodes: only its end stops the thread of one that has timed out
         self.stall = Stall.OWN  # of the code that has held its event loop last
@@ -184,7 +185,7 @@ async def wait_for_servers(config: Config, files: Snapshot) -> None:
     await Service("an MCP server", "environment", config.environment.wait_minutes, 0, attempt).call(attempt)
 
 
-def _container_slots(run_name: str) -> dict[str, str]:
+def container_slots(run_name: str = _RUN_NAME) -> dict[str, str]:
     """Called on the worker's node."""
     return {SLOTS: f"{run_name} {max(min(cores(), memory_limit() // _CONTAINER_BYTES), 1)}"}
 
@@ -201,7 +202,7 @@ async def _start(
             "megarl.environments.worker", log=log, needs_scratch=True, runs_user_code=True, unproxied=endpoint
         )
         if environment.verifiers:
-            spec = replace(spec, node_variables=partial(_container_slots, _RUN_NAME))
+            spec = replace(spec, node_variables=partial(container_slots, _RUN_NAME))
         worker = await node.spawn(replace(spec, python=None if name in ENVIRONMENTS else environment.python).on(node))
         settings = environment.model_dump() | {"name": ENVIRONMENTS.get(name, name), "trial_rows": trial_rows}
         settings["has_open_ports"] = config.rollout.placement == "ray" or listens_beyond_loopback()
