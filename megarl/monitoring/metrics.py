@@ -111,6 +111,8 @@ def episode_metrics(samples: list[Sample]) -> Metrics:
         "episode/tool_errors": sum(episode["tool_errors"] for episode in episodes),
         **({"episode/turn_rewards": sum(rewards)} if rewards else {}),
         "time/tools": sum(episode["tool_seconds"] for episode in episodes),
+        "time/parsing": sum(episode.get("parse_seconds", 0) for episode in episodes),
+        "episode/parse_timeouts": sum(episode.get("parse_timeouts", 0) for episode in episodes),
     }
     means = {name: value / len(episodes) for name, value in sums.items()}
     return means | grammar_shares(turns) | _logged_by_episodes(samples) | _tool_counts(episodes)

@@ -26,6 +26,7 @@ class Target(NamedTuple):
 
 megatron, vllm = partial(Target, "megatron-core"), partial(Target, "vllm")
 transformer_engine, transformers = partial(Target, "transformer-engine"), partial(Target, "transformers")
+verifiers = partial(Target, "verifiers")
 
 
 def torch(module: str, *codes: str, always: bool = True) -> Target:
@@ -420,6 +421,31 @@ TARGETS = {
     ),
     "BaseMultiModalProcessor._get_mm_fields_config": vllm(
         "multimodal.processing.processor", "self, hf_inputs, hf_processor_mm_kwargs"
+    ),
+    # vLLM: parsers.
+    "IncrementalLexer.feed": vllm(
+        "parser.engine.incremental_lexer", "self, text, token_texts, token_count", absent_in=">=0.33"
+    ),
+    "ParserEngine._compute_arg_delta": vllm("parser.engine.parser_engine", "self, idx, raw_delta", absent_in=">=0.33"),
+    # verifiers.
+    "ApptainerRuntime.start": verifiers("v1.runtimes.apptainer", "self", (("", "self._instance = "),)),
+    "ApptainerRuntime.cleanup": verifiers("v1.runtimes.apptainer", "self"),
+    "apptainer.cli": verifiers(
+        "v1.runtimes.apptainer", uses=(("ApptainerRuntime.start", "cli('apptainer', 'instance', 'start',"),)
+    ),
+    "DockerRuntime.start": verifiers("v1.runtimes.docker", "self"),
+    "docker.cli": verifiers("v1.runtimes.docker", uses=(("DockerRuntime.start", "cli(self.engine, 'run',"),)),
+    "Runtime.prepare_uv_script": verifiers("v1.runtimes.base", "self, script, env, *, activate"),
+    "build_async_httpx": verifiers("v1.clients.eval", uses=(("", "build_async_httpx(config)"),)),
+    "CHAT_PROGRAM_SOURCE": verifiers(
+        "v1.harnesses.bash.harness",
+        uses=(("", "CHAT_PROGRAM_SOURCE"), ("v1.harnesses.utils.core:run_bash", "timeout=3600")),
+    ),
+    "dataset_dir": verifiers("v1.tasksets.harbor.taskset", "config", (("HarborTaskset.load", "dataset_dir("),)),
+    "HarborTask.run_verifier": verifiers(
+        "v1.tasksets.harbor.taskset",
+        "self, runtime, trace",
+        (("HarborTask", "runtime.run(['bash', '/tests/test.sh']"),),
     ),
     # torch: every run.
     "_FileSystemWriter.write_data": torch(

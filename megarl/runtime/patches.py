@@ -64,7 +64,7 @@ def change_of(name: str) -> str | None:
     if target.absent_in and satisfies(imported_version(target.library), target.absent_in):
         return None
     if target.parameters is not None:
-        if not isinstance(function := definition(name, name), ast.FunctionDef):
+        if not isinstance(function := definition(name, name), ast.FunctionDef | ast.AsyncFunctionDef):
             return "it is missing"
         expected = target.parameters.split(", ")
         actual = _parameters(function)
@@ -126,7 +126,7 @@ def _parsed(package: str, module: str) -> ast.Module | None:
     return ast.parse(file.read_bytes()) if file else None
 
 
-def _parameters(function: ast.FunctionDef) -> list[str]:
+def _parameters(function: ast.FunctionDef | ast.AsyncFunctionDef) -> list[str]:
     given = function.args
     names = [one.arg for one in (*given.posonlyargs, *given.args)]
     names += ["*"] * bool(given.vararg or given.kwonlyargs) + [one.arg for one in given.kwonlyargs]

@@ -49,7 +49,9 @@ def test_the_table_agrees_with_the_locks_and_the_bounds():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     wanted = map(Requirement, project["dependencies"] + project["optional-dependencies"]["gpu"])
     bounds = {one.name: one.specifier for one in wanted}
-    for name, library in LIBRARIES.items():
+    assert f"verifiers=={LIBRARIES['verifiers'].locked}" in (ROOT / "megarl/locks/verifiers.lock").read_text().split()
+    for name in LIBRARIES.keys() - {"verifiers"}:
+        library = LIBRARIES[name]
         assert library.locked == locked[name].partition("+")[0] and library.locked in bounds[name]
         assert library.current == current[name] and library.current in bounds[name]
         assert all(satisfies(bound.version, library.works) for bound in bounds[name] if bound.operator == ">=")

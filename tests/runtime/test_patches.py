@@ -10,8 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from megarl.runtime import patches
-from megarl.runtime.patch_targets import TARGETS
+from megarl.runtime import patch_targets, patches
 from megarl.runtime.patches import change_of, definition, expect, patch, patched
 from megarl.runtime.versions import LIBRARIES, imported_version, satisfies
 from megarl.types import UserError
@@ -19,6 +18,8 @@ from megarl.types import UserError
 REVIEWED = Path(__file__).with_name("reviewed_sources.json")
 EMULATED = Path(sys.prefix, "emulated-gpu")  # has Transformer Engine's own Python layer
 STACK = "locked" if satisfies(imported_version("vllm"), f"~={LIBRARIES['vllm'].locked}") else "current"
+# Those of verifiers are checked in its own interpreter, by every test that loads it.
+TARGETS = {name: target for name, target in patch_targets.TARGETS.items() if target.library != "verifiers"}
 INSTALLED = patches.folder_of
 AUX_LOSS = "TopKRouter._apply_aux_loss"
 IN_SOURCES = [  # of the installed releases
@@ -67,7 +68,7 @@ def digests():
     """Of each target's own code and of the functions that use it; layout and comments don't count."""
     found = {}
     for name, target in TARGETS.items():
-        if target.library == "torch":
+        if target.library == "torch" or target.absent_in.startswith(">") and STACK == "current":
             continue
         nodes = (definition(name, place) for place in dict.fromkeys([name, *(place for place, _ in target.uses)]))
         code = "".join(ast.unparse(node) for node in nodes if isinstance(node, ast.FunctionDef))

@@ -10,6 +10,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from megarl.runtime.patches import expect, original, patch
+from megarl.runtime.versions import imported_version, satisfies
+
+_LEXED_CHARACTERS = 2048  # at a time
 
 
 def release_options() -> dict[str, Any]:
@@ -119,3 +122,26 @@ async def for_anthropic_converter(events: AsyncIterator[str]) -> AsyncIterator[A
             yield event
         elif (data := event.removeprefix("data:").strip()) != "[DONE]":
             yield ChatCompletionStreamResponse.model_validate_json(data)
+
+
+def parse_in_linear_time() -> None:
+    """In 0.32, a call's arguments are converted again at every tag, for streaming, and the lexer copies the rest of its
+    text at every token. 0.36 does neither. Without 0.32, this function can go."""
+    if not satisfies(imported_version("vllm"), "<0.33"):
+        return
+    from vllm.parser.engine.incremental_lexer import IncrementalLexer
+    from vllm.parser.engine.parser_engine import ParserEngine
+
+    feed = original(IncrementalLexer, "IncrementalLexer.feed")
+
+    def feed_in_pieces(lexer: Any, text: str, *token_counts: Any) -> Any:
+        tokens = feed(lexer, text[:_LEXED_CHARACTERS], *token_counts)
+        for start in range(_LEXED_CHARACTERS, len(text), _LEXED_CHARACTERS):
+            following = feed(lexer, text[start : start + _LEXED_CHARACTERS])
+            if tokens and following and tokens[-1].terminal == following[0].terminal == lexer.content_terminal:
+                tokens[-1].value += following.pop(0).value
+            tokens += following
+        return tokens
+
+    patch(IncrementalLexer, "IncrementalLexer.feed", feed_in_pieces)
+    patch(ParserEngine, "ParserEngine._compute_arg_delta", lambda *_: None)

@@ -25,6 +25,7 @@ from megarl.environments.messages import (
     Reward,
     Said,
     Say,
+    Tested,
     ToolError,
 )
 from megarl.rollout.decoding import Reader
@@ -125,6 +126,8 @@ class Branches:
                     self._unanswered.remove(tool)
             case Metric(_, name, value):
                 self.main.tree.facts.setdefault("metrics", {})[name] = value
+            case Tested(_, output):
+                self.main.tree.facts["test_output"] = output
             case Begun(_, method) if method:
                 self._method = method
             case Over() if self.main.tree.is_linear and not self._running:
@@ -227,6 +230,9 @@ class Branches:
             tools = dialogue.tools if asked.parse == "tools" else ()
             message = dialogue.message(parsed := await self._parser.parse(content, tools, asked.format))
             bad_calls = self._parser.bad_calls(content, parsed) if tools else 0
+            facts = self.main.tree.facts
+            facts["parse_seconds"] = facts.get("parse_seconds", 0.0) + parsed.cpu_seconds
+            facts["parse_timeouts"] = facts.get("parse_timeouts", 0) + parsed.is_over_budget
         offered = [tool.get("function", tool).get("name") for tool in dialogue.tools]
         called = (call["function"]["name"] for call in message.get("tool_calls", ()))
         self._unanswered = [name for name in called if name in offered]

@@ -38,9 +38,12 @@ class ParseTurn(NamedTuple):
     text: str
     tools: Sequence[dict[str, Any]]
     format: Format | None = None  # of the request that the turn answers
+    cpu_seconds: float = 10.0  # its budget
 
 
 class Parsed(NamedTuple):
     reasoning: str | None
     content: str | None
     calls: list[tuple[str, ...]]  # name, arguments as JSON text, and the call's id if the policy has written one
+    cpu_seconds: float = 0.0
+    is_over_budget: bool = False  # then all of the text is content

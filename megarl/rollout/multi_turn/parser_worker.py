@@ -7,10 +7,15 @@ exchanges over the socket FD.
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import os
 import pickle
+import signal
+import time
 import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache
 from multiprocessing.connection import Connection
@@ -20,9 +25,31 @@ from pydantic import ValidationError
 
 from megarl.environments.messages import BadRequest, ReadRequest, WriteReply
 from megarl.plugins.loader import first_line
+from megarl.rollout.engines.vllm_releases import parse_in_linear_time
 from megarl.rollout.multi_turn.parser_messages import Parsed, ParseTurn, Setup
 from megarl.types import UserError
 from megarl.workers.process import parent_connection
+
+
+class _OverBudget(BaseException):
+    """No Exception, because the parsers catch those."""
+
+
+@contextmanager
+def _cpu_budget(seconds: float) -> Iterator[None]:
+    """Raise _OverBudget in the block after this much CPU time. Signals also interrupt `re` and `regex`."""
+
+    def interrupt(*_: object) -> None:
+        raise _OverBudget
+
+    signal.signal(signal.SIGPROF, interrupt)
+    gc.disable()  # a full collection of vLLM's modules is not the turn's doing
+    signal.setitimer(signal.ITIMER_PROF, seconds)
+    try:
+        yield
+    finally:
+        gc.enable()
+        signal.setitimer(signal.ITIMER_PROF, 0)
 
 
 @cache
@@ -46,6 +73,7 @@ class _Server:
     def __init__(self, setup: Setup) -> None:
         from vllm.tokenizers.hf import get_cached_tokenizer
 
+        parse_in_linear_time()
         self._setup = replace(setup, tokenizer=get_cached_tokenizer(setup.tokenizer))  # parsers ask for the vocabulary
         self._readers: dict[tuple[str | None, str | None], Any] = {}
 
@@ -68,17 +96,22 @@ class _Server:
             offered: dict[str, Any] = {"tools": tools, "tool_choice": "auto"} if tools else {}
             request, kwargs = ChatCompletionRequest(messages=[], model="policy", **offered), self._setup.template_kwargs
         parser = _parser_class(tool, reasoning)(self._setup.tokenizer, request.tools, chat_template_kwargs=kwargs)
+        began = time.process_time()
         try:
-            thought, content, calls = parser.parse(turn.text, request, enable_auto_tools=True)
+            with _cpu_budget(turn.cpu_seconds):
+                thought, content, calls = parser.parse(turn.text, request, enable_auto_tools=True)
             found: list[tuple[str, ...]] = [
                 (call.name, call.arguments, *([call.id] if call.id and call.id in turn.text else []))
                 for call in calls or ()
             ]
+        except _OverBudget:
+            return Parsed(None, turn.text, [], time.process_time() - began, is_over_budget=True)
         except Exception:  # a policy in training may write anything: that is text, not a failure
             traceback.print_exc()
-            return Parsed(None, turn.text, [])
+            return Parsed(None, turn.text, [], time.process_time() - began)
         # JSON can spell a lone surrogate, which no reply and no later prompt could hold.
-        return Parsed(thought, content, [tuple(one.encode(errors="replace").decode() for one in c) for c in found])
+        encodable = [tuple(part.encode(errors="replace").decode() for part in call) for call in found]
+        return Parsed(thought, content, encodable, time.process_time() - began)
 
     async def _convert(self, question: ReadRequest | WriteReply, tool: str | None, reasoning: str | None) -> Any:
         from megarl.rollout.multi_turn.vllm_replies import write
