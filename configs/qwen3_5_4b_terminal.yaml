@@ -1,6 +1,7 @@
 # A terminal agent: Qwen3.5-4B on your tasks in Docker, asynchronously, on 8 GPUs of 80 GB. The settings
-# follow hamishivi/tmax at 1cce58a2, training/open-instruct/scripts/tmax/RL/qwen35_4b.sh. It first needs
-#   python3.12 -m venv vf && vf/bin/pip install 'verifiers[harbor]==0.4.*'
+# follow hamishivi/tmax at 1cce58a2, training/open-instruct/scripts/tmax/RL/qwen35_4b.sh. It first needs, in a checkout
+# (elsewhere, megarl doctor prints the lock's path):
+#   python3.12 -m venv vf && vf/bin/pip install -r megarl/locks/verifiers.lock
 #   megarl train qwen3_5_4b_terminal environment.verifiers.env.taskset.dataset=./my_tasks
 # It is evaluated on Terminal-Bench 2.0, so don't train on that benchmark's tasks.
 run:
@@ -19,9 +20,9 @@ environment:
       taskset: {dataset: ./tasks} # a folder of at least 8 tasks in Harbor's format, or a data set of its hub
       agent:
         runtime: {type: docker}
-        harness: {id: bash, edit: false}
+        harness: {id: bash, edit: false, tool_timeout: 600} # seconds for one command
         max_turns: 64
-        timeout: {rollout: 1800} # a command that hangs holds its episode for this long
+        timeout: {rollout: 1800}
 data:
   train: verifiers
   eval: verifiers(dataset='terminal-bench@2.0')

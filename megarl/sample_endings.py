@@ -47,7 +47,8 @@ def ending_from(status: str, finish_reason: str, extra: Mapping[str, Any], of_ep
 def stored_details(sample: Sample) -> dict[str, Any]:
     """Return a stored sample's ending and, where it has them, its reason, what was logged, and its episode."""
     episode = sample.episode or {}
-    details = {"reason": sample.reason or episode.get("reason"), "extra": sample.extra}
+    tested = {"test_output": episode["test_output"]} if "test_output" in episode else {}
+    details = {"reason": sample.reason or episode.get("reason"), "extra": sample.extra | tested}
     details |= {"caused_failure": sample.caused_failure, "penalised": sample.is_penalised}
     details |= {key: episode.get(key) for key in ("metrics", "tools", "unread")}
     turns = {"turns": episode["turns"]} if episode else {}

@@ -13,6 +13,7 @@ from pathlib import Path
 
 PROGRAMS = "sh bash env cat cp mv rm ls mkdir chmod head tail sort uniq wc cut tr sleep grep sed tar gzip true uv"
 HARNESS_PACKAGES = ["openai", "mcp==2.0.0", "httpx", "httpx2", "tenacity", "certifi"]  # of verifiers 0.4
+LOCK = Path(__file__).resolve().parents[2] / "megarl/locks/verifiers.lock"  # has their tested versions
 # verifiers runs `uv sync` in every container. An empty folder as the index keeps uv off the network.
 ENVIRONMENT = "export UV_FIND_LINKS=/wheels UV_DEFAULT_INDEX=/no-index UV_PYTHON_DOWNLOADS=never\n"
 
@@ -41,7 +42,7 @@ def fill(root: Path) -> None:
     copy_libraries(root, [*programs.values(), *library.glob("lib-dynload/*.so")])
     version = sysconfig.get_python_version()
     download = ["pip", "download", "-q", "--only-binary=:all:", f"--python-version={version}", "-d", root / "wheels"]
-    subprocess.run([*download, *HARNESS_PACKAGES], check=True)
+    subprocess.run([*download, "--constraint", LOCK, *HARNESS_PACKAGES], check=True)
     (root / ".singularity.d/env/80-uv.sh").write_text(ENVIRONMENT)
 
 

@@ -13,6 +13,7 @@ environment:
       taskset: {dataset: ./examples/terminal/tasks}
       agent:
         runtime: {type: apptainer}
+        harness: {id: bash, tool_timeout: 60} # seconds for one command
         max_turns: 6
         timeout: {rollout: 600}
 data:

@@ -9,6 +9,7 @@ import json
 import os
 import platform
 import resource
+import shlex
 import shutil
 import socket
 from collections.abc import Callable
@@ -29,12 +30,14 @@ from megarl.runtime.machine import OPEN_FILES, check_shared_memory
 from megarl.runtime.memory import GIB
 from megarl.runtime.patch_targets import TARGETS
 from megarl.runtime.patches import change_of, folder_of
-from megarl.runtime.terminal import Finding, findings_of
+from megarl.runtime.terminal import Finding, findings_of, printable
 from megarl.runtime.versions import LIBRARIES, described, installation, package_versions, satisfies
 from megarl.types import UserError
 
 if TYPE_CHECKING:
     from megarl.config import Config
+    from megarl.data.loading import Split, Splits
+    from megarl.data.problems import Problems
 
 FEWEST_FILES = 4096  # open files that ranks and engines should be allowed
 SHARED_GIB = 1.0  # size of /dev/shm, used by NCCL and by engines on several GPUs
@@ -43,8 +46,11 @@ PORT = 29500  # where ranks on several nodes meet, unless MASTER_PORT is set
 STYLES = {"ok": "green", "warning": "yellow", "fails": "bold red"}
 
 
-def doctor(name: str | None, overrides: list[str], as_json: bool) -> bool:
-    """Print findings about this machine and, given a config's `name`, about its run. Return whether none fails."""
+def doctor(name: str | None, overrides: list[str], as_json: bool, validated: int | None = None) -> bool:
+    """Print findings about this machine and, given a config's `name`, about its run. Return whether none fails.
+
+    `validated`: how many tasks of each source to validate; None: a sample.
+    """
     findings = {part: finding_of(check) for part, check in MACHINE.items()}
     folder, needed, torch_works = Path("runs"), {"checkpoints": FREE_GIB}, findings["torch"].severity == "ok"
     if torch_works:
@@ -57,7 +63,7 @@ def doctor(name: str | None, overrides: list[str], as_json: bool) -> bool:
             config = load_config(name, overrides)
             folder = Path(config.run.dir)
             named, config = config, with_models(config, resume=True, weights=False)
-            findings |= check_config(config, weights=named == config or _is_local_adapter(config))
+            findings |= check_config(config, weights=named == config or _is_local_adapter(config), validated=validated)
             needed = needed_gib(config)
         except UserError as error:
             findings["config"] = Finding(str(error), "fails")
@@ -186,16 +192,16 @@ MACHINE: dict[str, Callable[[], Finding]] = {
 }
 
 
-def check_config(config: Config, weights: bool = True) -> dict[str, Finding]:
-    """Report what `megarl train` would refuse or warn about, and a prompt of each source."""
+def check_config(config: Config, weights: bool = True, validated: int | None = None) -> dict[str, Finding]:
+    """Report what `megarl train` would refuse or warn about, a prompt of each source, and faulty tasks."""
     from megarl.preflight import check_run
     from megarl.run.data_record import previews_in
     from megarl.run.resume import held_by
 
-    resume, previews = held_by(Path(config.run.dir)) == "train", dict[str, str]()
-    found = findings_of(
-        lambda: previews.update(previews_in(check_run(config, "train", resume=resume, weights=weights)))
-    )
+    resume = held_by(Path(config.run.dir)) == "train"
+    problems: dict[Split, Problems] = {}
+    found = findings_of(lambda: problems.update(check_run(config, "train", resume=resume, weights=weights)))
+    previews = previews_in(problems)
     keys = " ".join(sorted({finding.key for finding in found} - {""}))
     worst = max(
         (finding.severity for finding in found if isinstance(finding.severity, Severity)),
@@ -210,7 +216,27 @@ def check_config(config: Config, weights: bool = True) -> dict[str, Finding]:
     prompts = {
         f"prompt {number}": Finding(f"{title}\n{text}") for number, (title, text) in enumerate(previews.items(), 1)
     }
-    return {"config": verdict} | prompts
+    return {"config": verdict} | prompts | _validation(config, problems, validated)
+
+
+def _validation(config: Config, problems: Splits, count: int | None) -> dict[str, Finding]:
+    from megarl.preflight.task_validation import validate_tasks
+
+    lines = [] if count == 0 else [*validate_tasks(config, problems, count)]
+    skipped = config.schedule.skip_prompts
+    faults = {split: members.faults for split, members in problems.items()}
+    faults["train"] = {prompt: fault for prompt, fault in faults["train"].items() if prompt not in skipped}
+    listed = [
+        printable(f"{prompt} (data.{split}): {fault}") for split in faults for prompt, fault in faults[split].items()
+    ]
+    if not listed:
+        return {"tasks": Finding("\n".join(lines))} if lines else {}
+    fix = "correct these tasks"
+    if faults["train"]:
+        fix += (
+            f", or leave them out: {shlex.quote('schedule.skip_prompts=' + json.dumps([*skipped, *faults['train']]))}"
+        )
+    return {"tasks": Finding("\n".join(lines + listed), ADVICE, fix, "schedule.skip_prompts")}
 
 
 def needed_gib(config: Config) -> dict[str, float]:

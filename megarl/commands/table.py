@@ -154,7 +154,7 @@ def _doctor(options: argparse.Namespace) -> None:
     announce("doctor", "checking this machine")  # it reports a torch that doesn't load
     from megarl.commands.doctor import doctor
 
-    sys.exit(not doctor(options.config, options.overrides, options.json))
+    sys.exit(not doctor(options.config, options.overrides, options.json, options.validate))
 
 
 def _status(options: argparse.Namespace) -> None:
@@ -218,7 +218,12 @@ def _study_arguments(parser: Parser) -> None:
 
 
 def _doctor_arguments(parser: Parser) -> None:
+    def count(text: str) -> int:
+        return sys.maxsize if text == "all" else abs(int(text))
+
     _config_arguments(parser, optional=True)
+    text = "tasks of each source on which an empty attempt and the reference solution are tried (default: a sample)"
+    parser.add_argument("--validate", type=count, metavar="N|all", help=text)
     _json_argument(parser)
 
 

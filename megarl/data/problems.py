@@ -92,6 +92,7 @@ class Problems(Sequence[Problem]):
         self.origins: dict[str, str] = {}  # for inputs.json; see origins.py
         self.unusable: list[Unusable] = []
         self.skipped: set[str] = set()  # ids of the problems that the checks have found unusable after loading
+        self.faults: dict[str, str] = {}  # id -> what the validation of tasks has found wrong with its tests
         self.firsts: dict[str, int] = {}  # source -> the index of its first problem
         self.previews: dict[str, str] = {}  # source -> its first prompt and ground truth, once the checks have passed
         self.derived: dict[Hashable, Any] = {}  # results of passes over all problems, so that ranks don't repeat them

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import ast
 import json
+import os
 import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 from megarl.config.environment import EnvironmentConfig
 from megarl.data.problems import Problem
 from megarl.environments.verifiers.adapter import COLUMN
-from megarl.environments.verifiers.loading import RELEASE
 from megarl.runtime.processes import OTHER_PYTHON, describe_exit
 from megarl.runtime.secrets import VARIABLE, secrets_in, without_secrets
+from megarl.runtime.versions import installation
 from megarl.types import UserError
 
 
@@ -37,26 +37,33 @@ def problems(
         stop = min(start + limit, stop or start + limit)
     settings = environment.verifiers.model_dump()
     settings["env"]["taskset"] = settings["env"].get("taskset", {}) | options
-    python, asked = environment.python or sys.executable, {"settings": settings, "start": start, "stop": stop}
+    index, tasks = -1, run_job(environment, where, "tasks", {"settings": settings, "start": start, "stop": stop})
+    for index, task in enumerate(tasks, start):
+        text = task["text"] or task["data"]["name"] or f"task {index}"  # some environments write their own prompts
+        yield Problem(f"{name}:{index}", text, "", name, row={COLUMN: task["data"]})
+    if index < 0:
+        raise UserError(f"{where}: {environment.verifiers.taskset} has no task from {start} on; lower start")
+
+
+def run_job(
+    environment: EnvironmentConfig, where: str, job: str, arguments: dict[str, Any], **variables: str
+) -> Iterator[Any]:
+    """Yield what a job of verifiers/listing.py writes, in the environment's interpreter. Raises UserError."""
+    python = environment.python or sys.executable
     with tempfile.NamedTemporaryFile("r", prefix="megarl-") as file:
-        command = [python, str(OTHER_PYTHON), "megarl.environments.verifiers.listing", file.name]
+        command = [python, str(OTHER_PYTHON), "megarl.environments.verifiers.listing", job, file.name]
         try:
-            done = subprocess.run(command, input=json.dumps(asked), capture_output=True, text=True, errors="replace")
+            done = subprocess.run(
+                command, input=json.dumps(arguments).encode(), capture_output=True, env=os.environ | variables
+            )
         except OSError as error:
-            folder = Path(python).parent.parent if "/bin/" in python else "FOLDER"
-            raise UserError(
-                f"environment.python={python} can't be run ({error.strerror}); name an interpreter, or create it: "
-                f"python3.12 -m venv {folder} && {folder}/bin/pip install 'verifiers[harbor]=={RELEASE}*'"
-            ) from None
+            cause = f"environment.python={python} can't be run ({error.strerror})"
+            raise UserError(f"{cause}; {installation('verifiers')}") from None
         if done.returncode:
-            said = done.stderr.strip().splitlines() or [f"{python} {describe_exit(done.returncode)}"]
-            raise UserError(without_secrets(f"{where}: {said[-1]}", settings, "environment.verifiers"))
-        index = -1
-        for index, task in enumerate(map(json.loads, file), start):
-            text = task["text"] or task["data"]["name"] or f"task {index}"  # some environments write their own prompts
-            yield Problem(f"{name}:{index}", text, "", name, row={COLUMN: task["data"]})
-        if index < 0:
-            raise UserError(f"{where}: {environment.verifiers.taskset} has no task from {start} on; lower start")
+            said = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+            said = f"{where}: {said or f'{python} {describe_exit(done.returncode)}'}"
+            raise UserError(without_secrets(said, arguments["settings"], "environment.verifiers"))
+        yield from map(json.loads, file)
 
 
 def _parsed(source: str, where: str) -> tuple[int, int | None, dict[str, Any]]:

@@ -7,9 +7,10 @@ from importlib.metadata import version
 from typing import Any
 
 from megarl.plugins.loader import Unusable, first_line
+from megarl.runtime.versions import lock_installation
 
 VERSION = "0.1.25"  # the lists of tasks that execute code or aren't reproducible hold for this release
-INSTALL = f"pip install reasoning-gym=={VERSION}"
+INSTALL = lock_installation("reasoning-gym")
 EXECUTING = {  # their scorers pass the answer to eval, or to sympy's parse_expr, which calls eval
     "binary_matrix",
     "countdown",

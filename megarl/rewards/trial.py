@@ -1,11 +1,10 @@
-"""Try a reward before a run: on the first problem of each set, and the code reward on a sample of rows."""
+"""Try a reward before a run: on the first problem of each set, and the code reward on programs of its rows."""
 
 from __future__ import annotations
 
-import random
 import re
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Iterable
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -16,16 +15,14 @@ from megarl.rewards.code.rows import is_program, left_out, solutions_of
 from megarl.rewards.code.signatures import imports_of
 from megarl.rewards.pool import Group, RewardPool, Verdict
 from megarl.rewards.scoring import Completion, TrainerState, columns_of
-from megarl.runtime.harmful import Harmful
 from megarl.runtime.log import ADVICE
-from megarl.runtime.terminal import harmful, note, warn
+from megarl.runtime.terminal import warn
 from megarl.types import Prompt, UserError
 
 if TYPE_CHECKING:
     from megarl.data.problems import Problem
 
 CHECKER = "generated_checker"  # the column of a program that accepts several right outputs
-BLOCK = 1024  # rows whose tests are in memory at a time
 MOST_KINDS = 16
 MOST_SOLUTIONS = 3  # of one row that are tried: sets with many have some for an older Python
 
@@ -93,79 +90,29 @@ def check_tests(
     return sources, [*importers.values()], with_checker
 
 
-def try_tests(pool: RewardPool, where: str, problems: Sequence[Problem], key: str | None, rows: int) -> dict[int, str]:
-    """Run the tests of `rows` rows of each source, and of a row for each module that tests import. Report the counts.
-
-    Returns place -> reason for the rows whose tests are unusable. If an empty program passes a row of the sample, it
-    is tried on the whole source. Raises HarmfulFinding if most of a sample is faulty. `pool` has the code reward alone.
-    """
-    sources, importers, with_checker = check_tests(where, (problem.as_prompt() for problem in problems), key)
-    unusable = dict.fromkeys(with_checker, f"right outputs may differ, and reward.name=code doesn't run {CHECKER}")
-    pool.check()
-    for source, places in sources.items() if rows else ():
-        sample = random.Random(0).sample(places, min(rows, len(places)))
-        prompts = {
-            place: problems[place].as_prompt() for place in sorted({*sample, *{*importers}.intersection(places)})
-        }
-        broken, vacuous = _of_empty_program(pool, prompts)
-        solved = _of_solutions(pool, {place: one for place, one in prompts.items() if place not in broken}, key)
-        rejected = {place: f"its solution fails: {cause_of(one)}" for place, one in solved.items() if not one.score}
-        counts = (
-            f"reward.name=code on {len(prompts)} of {len(places)} rows of {source} ({where}): "
-            f"{len(solved) - len(rejected)} of {len(solved)} reference solutions pass, an empty program passes "
-            f"{len(vacuous)}, and the tests of {len(broken)} can't run"
-        )
-        if not (faults := vacuous | rejected | broken):
-            note(counts, "reward.code")
-            continue
-        ((cause, count),) = Counter(faults.values()).most_common(1)
-        first = prompts[min(place for place in faults if faults[place] == cause)].id
-        message = f"{counts}. Commonest cause ({count}, first in {first}): {cause}; {_fix(cause)}"
-        if len(faults.keys() & sample) > len(sample) / 2:
-            harmful(Harmful.FAULTY_TESTS, message, "reward.code")
-        else:
-            warn(ADVICE, message, "reward.code")
-        unusable |= broken | vacuous
-        others = [place for place in places if place not in prompts] if vacuous else []
-        for start in range(0, len(others), BLOCK):
-            block = {place: problems[place].as_prompt() for place in others[start : start + BLOCK]}
-            broken, vacuous = _of_empty_program(pool, block)
-            unusable |= broken | vacuous
-    return dict(sorted(unusable.items()))
-
-
-def _of_empty_program(pool: RewardPool, prompts: dict[int, Prompt]) -> tuple[dict[int, str], dict[int, str]]:
-    """Return place -> reason for the rows whose tests can't run, and for those that an empty program passes."""
-    verdicts = _verdicts(pool, prompts, dict.fromkeys(prompts, "pass"))
-    broken = {place: verdict.reason for place, verdict in verdicts.items() if verdict.status.failed}
-    passed = (place for place, verdict in verdicts.items() if verdict.score and place not in broken)
-    return broken, dict.fromkeys(passed, "a program that does nothing passes")
-
-
 def cause_of(verdict: Verdict) -> str:
     """Return why the code reward hasn't accepted a program, without the number of the case."""
     return re.sub(r"^test \d+: ", "", verdict.extra.get("failure", verdict.reason))
 
 
-def _verdicts(pool: RewardPool, prompts: dict[int, Prompt], responses: dict[int, str]) -> dict[int, Verdict]:
-    futures = {place: pool.submit(Group(prompts[place], 1), 0, Completion(text)) for place, text in responses.items()}
-    return {place: future.result() for place, future in futures.items()}
-
-
-def _of_solutions(pool: RewardPool, prompts: dict[int, Prompt], key: str | None) -> dict[int, Verdict]:
-    """Return a verdict for each row that has reference solutions: of the first that passes, else of the last."""
-    left, found = dict[int, list[str]](), dict[int, Verdict]()
-    for place, prompt in prompts.items():
+def try_programs(
+    pool: RewardPool, key: str | None, prompts: dict[int, Prompt], runs_solution: bool
+) -> dict[int, Verdict]:
+    """Return the code reward's verdicts on an empty program, or on the rows' reference solutions, where they have any:
+    on the first that passes, else on the last."""
+    left, verdicts = {place: ["pass"] for place in prompts}, dict[int, Verdict]()
+    for place, prompt in prompts.items() if runs_solution else ():
         starter = tests_of(prompt, key).starter
-        programs = (one for one in solutions_of(columns_of(prompt)) if is_program(one, starter))
+        programs = (program for program in solutions_of(columns_of(prompt)) if is_program(program, starter))
         left[place] = [*islice(programs, MOST_SOLUTIONS)]
-    while responses := {place: solutions.pop(0) for place, solutions in left.items() if solutions}:
-        found |= _verdicts(pool, prompts, responses)
-        left = {place: left[place] for place in responses if not found[place].score}
-    return found
+    while responses := {place: Completion(programs.pop(0)) for place, programs in left.items() if programs}:
+        futures = {place: pool.submit(Group(prompts[place], 1), 0, response) for place, response in responses.items()}
+        verdicts |= {place: future.result() for place, future in futures.items()}
+        left = {place: left[place] for place in responses if not verdicts[place].score}
+    return verdicts
 
 
-def _fix(cause: str) -> str:
+def fix_for(cause: str) -> str:
     if "No module named" in cause:
         return "install it for the sandbox's Python, or name another in reward.code.python"
     if "time limit" in cause:

@@ -41,6 +41,7 @@ def test_the_wheel_has_configs_model_and_tools_and_checks_the_quick_start_from_a
     assert {f"megarl/configs/{file.name}" for file in (ROOT / "configs").iterdir()} <= names
     assert {"megarl/commands/convert.py", "megarl/data/base_model/model.safetensors"} <= names
     assert "megarl/report/browser/page.js" in names
+    assert {"megarl/locks/verifiers.lock", "megarl/locks/reasoning-gym.lock"} <= names
 
     command, environment = [sys.executable, "-P", "-c", PROGRAM], os.environ | {"PYTHONPATH": str(installed)}
     done = subprocess.run(command, cwd=elsewhere, env=environment, capture_output=True, text=True, timeout=300)

@@ -22,6 +22,7 @@ from small_runs import processes_of, rows_of, start, write_config
 from waiting import wait_until
 from whole_runs import train
 
+from megarl.commands import doctor
 from megarl.data.tasks import load_tasks
 from megarl.environments.messages import ReadRequest
 from megarl.preflight.data import check_services
@@ -84,6 +85,8 @@ def test_a_run_learns_from_solved_and_hanging_tasks_and_masks_a_missing_image(si
         outcomes.setdefault(name, set()).add((sample["ending"], sample["status"]))
         if sample["ending"] == "answer":
             assert (sample["status"] == "correct") == ("grep -c" in sample["response"])
+        if name == "b_solved" and sample["status"] == "wrong":
+            assert "count.txt: No such file" in sample["extra"]["test_output"]
     assert ("answer", "correct") in outcomes["a_slow"] & outcomes["b_solved"]
     assert ("timeout", "wrong") in outcomes["c_hangs"] and outcomes["d_missing"] == {("setup_failure", "error")}
     (metrics,) = rows_of(run / "metrics.jsonl")
@@ -159,6 +162,35 @@ def test_a_timeout_is_scored_by_the_tests_unless_it_is_not_the_policys(site, mon
     assert tested.score is None and "the stage scoring" in tested.failure
     assert tested.episode["caused_failure"] and "caused_failure" not in waiting.episode
     assert len(reports) > 5, "the watchdog would stop a run that waits for one long command"
+    site.assert_clean()
+
+
+def test_doctor_names_faulty_tasks_with_their_error(site):
+    lacking = "if diff count.txt count.txt; then echo 1; else echo 0; fi > /logs/verifier/reward.txt"
+    site.add_task("a_sound", tests="set -e; grep -x 2 count.txt; echo 1 > /logs/verifier/reward.txt")
+    site.add_task("b_lacks_diff", tests=lacking)
+    site.add_task("c_always_passes", tests="echo 1 > /logs/verifier/reward.txt")
+    shutil.rmtree(site.add_task("d_lacks_diff_and_solution", tests=lacking) / "solution")
+    config = config_in(site.folder, site.environment(), train="verifiers")
+    finding = doctor._validation(config, load_tasks(config, "train"), None)["tasks"]
+    counts, *listed = finding.message.splitlines()
+    assert "2 of 3 reference solutions pass, an empty attempt passes 1, and the tests of 1 can't run" in counts
+    assert [line.partition(": ")[2] for line in listed] == [
+        "task b_lacks_diff: its solution fails: /tests/test.sh: line 1: diff: command not found",
+        "task c_always_passes: a program that does nothing passes",
+        "task d_lacks_diff_and_solution: /tests/test.sh: line 1: diff: command not found",
+    ]
+    assert 'schedule.skip_prompts=["verifiers:1", "verifiers:2", "verifiers:3"]' in finding.fix
+    site.assert_clean()
+
+
+def test_the_policy_continues_after_a_command_that_hangs_and_the_tests_output_is_kept(site):
+    site.add_task("only", tests="echo checking; cat count.txt >&2; echo 1 > /logs/verifier/reward.txt")
+    environment = site.environment({"harness": {"id": "bash", "tool_timeout": 3}})
+    policy = in_turns(call("bash", {"command": "sleep 600"}), call("bash", {"command": SOLVE}), answer("Done."))
+    (response,), _ = play(config_in(site.folder, environment, train="verifiers"), site.folder, policy)
+    assert "timed out after 3 seconds" in results_of(response)[0]
+    assert (response.score, response.episode["test_output"]) == (1, "checking\n2")
     site.assert_clean()
 
 

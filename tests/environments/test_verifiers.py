@@ -232,5 +232,15 @@ def test_the_user_may_accept_a_harness_that_executes_commands(here):
 
 def test_an_interpreter_without_verifiers_is_named(here):
     config = config_in(here, {"verifiers": {"taskset": "lockers"}}, train="verifiers")
-    with pytest.raises(UserError, match="needs verifiers 0.4.x, .* name its interpreter in environment.python"):
+    with pytest.raises(UserError, match="can't import verifiers.v1 .* vf/bin/pip install -r .*locks/verifiers.lock$"):
         load_tasks(config, "train")
+
+
+def test_a_dependency_that_breaks_the_import_is_named_with_the_command_that_installs_the_lock(here, tmp_path):
+    (tmp_path / "renderers.py").write_text("")
+    (python := tmp_path / "python").write_text(f'#!/bin/sh\nPYTHONPATH={tmp_path} exec {PYTHON} "$@"\n')
+    python.chmod(0o755)
+    config = config_in(here, {"python": str(python), "verifiers": {"taskset": "lockers"}}, train="verifiers")
+    with pytest.raises(UserError, match=r"\(.*renderers.*; set environment.python=vf/bin/python, after: ") as refused:
+        load_tasks(config, "train")
+    assert Path(str(refused.value).split()[-1]).is_file()

@@ -5,6 +5,7 @@ import importlib.util
 import json
 import os
 import pickle
+import shlex
 import shutil
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from megarl.commands import doctor
 from megarl.config import parse_config
 from megarl.config.reward import CodeConfig
 from megarl.data.problems import Problem, Problems
@@ -448,7 +450,7 @@ def test_the_check_before_the_run_reports_counts_and_the_commonest_cause():
     with accepting([Harmful.FAULTY_TESTS]):
         found, *_ = checked([LACKING, GOOD, UNSOLVED, {"tests": "assert 1", "solution": "In prose."}, GOOD, LACKING])
     assert found.verdict == "warning"
-    assert "2 of 3 reference solutions pass, an empty program passes 1, and the tests of 2 can't run" in found.message
+    assert "2 of 3 reference solutions pass, an empty attempt passes 1, and the tests of 2 can't run" in found.message
     assert "(2, first in rows:1)" in found.message and "'absent_library'; install it" in found.message
 
 
@@ -468,11 +470,25 @@ def test_rows_with_unusable_tests_are_skipped_and_listed_also_outside_the_sample
     rows = [plain] * 8 + [vacuous, LACKING, vacuous, plain | {"generated_checker": "print(1)"}]
     config, problems = code_config(check_rows=10), problems_of(rows)
     counts, dropped = findings_of(lambda: check_reward(config, "train", {"train": problems}))
-    assert "an empty program passes 1," in counts.message and "4 of 12 rows" in dropped.message
+    assert "an empty attempt passes 1," in counts.message and "4 of 12 rows" in dropped.message
     skipped = _with_skipped(config, {"train": problems}).schedule.skip_prompts
     assert {*skipped} == {row.row for row in problems.unusable} == {f"rows:{number}" for number in (9, 10, 11, 12)}
     with pytest.raises(HarmfulFinding, match="4 of 12 rows of data.eval"):
         check_reward(config, "eval", {"eval": problems_of(rows)})
+
+
+def test_doctor_lists_the_faulty_rows_of_all_and_its_advice_leaves_them_out():
+    config, problems = code_config(check_rows=0), problems_of([GOOD, {"tests": "assert 1"}, GOOD, UNSOLVED])
+    assert doctor._validation(config, {"train": problems}, None) == {}
+    finding = doctor._validation(config, {"train": problems}, sys.maxsize)["tasks"]
+    assert finding.message.splitlines()[1:] == [
+        "rows:2 (data.train): a program that does nothing passes",
+        "rows:4 (data.train): its solution fails: AssertionError",
+    ]
+    skipped = json.loads(shlex.split(finding.fix)[-1].removeprefix("schedule.skip_prompts="))
+    config = config.model_copy(update={"schedule": config.schedule.model_copy(update={"skip_prompts": skipped})})
+    finding = doctor._validation(config, {"train": problems}, sys.maxsize)["tasks"]
+    assert finding.verdict == "ok" and "2 of 2 reference solutions pass" in finding.message
 
 
 def test_tests_that_the_key_leaves_out_are_named():
@@ -491,4 +507,5 @@ def test_the_benchmarks_run(tmp_path):
 
     (file := tmp_path / "rows.jsonl").write_text(json.dumps(HUMAN_EVAL | {"canonical_solution": "    return 2 * x"}))
     assert "reference 1/1, empty 0/1, stubbed 0/1" in output("code_sets.py", file)
+    assert "with large ones" in output("large_rows.py", "--mib=1", "--responses=2", "--rounds=1", "--program=right")
     assert "2 function cases" in output("code_speed.py", "--cases=2", "--rounds=1")

@@ -6,16 +6,18 @@ import asyncio
 import re
 import shutil
 import statistics
-from contextlib import nullcontext
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from typing import Any
 
 from megarl.environments.causes import HungTests, Masked
 from megarl.environments.chat_endpoint import chat_endpoint
 from megarl.environments.episode import Episode
+from megarl.environments.messages import Tested
 from megarl.environments.slots import keep_alive
 from megarl.environments.tools.tool import Offer, ToolUnavailable
 from megarl.environments.verifiers.containers import Containers, check_network, trouble_of
+from megarl.environments.verifiers.harbor_tasks import OUTPUT, recording, without_policy
 from megarl.environments.verifiers.loading import (
     KEY,
     NO_KEY,
@@ -23,6 +25,7 @@ from megarl.environments.verifiers.loading import (
     container_runtimes,
     error_line,
     has_harbor_tasks,
+    limit_commands,
     load,
     reason,
     tool_servers,
@@ -56,9 +59,12 @@ class Adapter:
         self._agent, self._seconds = _trained_agent(config, own["agent"]), settings["seconds"]
         self._hide = Secrets("", secrets_in(own, KEY)).hide
         self._slots = asyncio.Semaphore(own["concurrency"])
-        self._task_type = environment.taskset.task_type()
+        self._task_type, is_harbor = environment.taskset.task_type(), has_harbor_tasks(own["taskset"])
+        if is_harbor:
+            self._task_type = recording(self._task_type)
+        limit_commands(config.agent_harnesses()[self._agent].tool_timeout)
         agent, runtimes = getattr(config, self._agent), set(filter(shutil.which, container_runtimes(config)))
-        is_unsandboxed_harbor = has_harbor_tasks(own["taskset"]) and not own["allow_code_execution"]
+        is_unsandboxed_harbor = is_harbor and not own["allow_code_execution"]
         if (self._task_type.NEEDS_CONTAINER or is_unsandboxed_harbor) and agent.runtime.type == "subprocess":
             raise Unusable(f"{KEY}: these tasks need a container; {advise_container(self._agent)}")
         if container_runtimes(agent.runtime) - runtimes:
@@ -101,18 +107,15 @@ class Adapter:
             raise Unusable(troubles[0])
 
     async def __call__(self, episode: Episode) -> float:
-        from verifiers.v1.clients import EvalClientConfig, ModelContext
-
         task = self._task(episode.columns)
         ticking = asyncio.create_task(keep_alive(episode, self._seconds))  # verifiers keeps the time
         try:
-            container = self._containers.slot() if self._containers else nullcontext()
-            async with self._slots, container, chat_endpoint(episode) as url:
-                client = EvalClientConfig(base_url=url, api_key_var=NO_KEY)
-                played = await self._environment.run_episode(task, ModelContext(model="policy", client=client))
+            played = await self._play(task, chat_endpoint(episode))
         finally:
             ticking.cancel()
         traces = played.by_agent.get(self._agent, [])
+        if output := self._test_output(traces):
+            episode.said.send(Tested(episode.said.number, output))
         self._check_finished(played, traces, task)
         if not any(trace.rewards for trace in traces):
             raise RuntimeError(f"verifiers gave {self._agent} no reward")
@@ -122,6 +125,30 @@ class Adapter:
                 raise Masked(Ending.TIMEOUT, "the agent has used up timeout.rollout, mostly waiting for the engines")
             episode.said.ending = Ending.TIMEOUT
         return statistics.fmean(trace.reward for trace in traces)
+
+    async def attempt(self, row: dict[str, Any], runs_solution: bool) -> tuple[float | None, str]:
+        """Score a Harbor task untouched, or after its solution. Return its reward, if any, and the tests' output."""
+        task = self._task(row)
+        timeout = task.data.timeout.model_copy(update={"finalize": task.data.timeout.agent})  # the solution's stage
+        task = without_policy(self._task_type, runs_solution)(task.with_data(timeout=timeout).data, task.config)
+        played = await self._play(task, nullcontext("http://127.0.0.1"))  # which is never called
+        traces = played.by_agent.get(self._agent, [])
+        try:
+            self._check_finished(played, traces, task)
+        except (Masked, HungTests, RuntimeError) as error:
+            return None, str(error)
+        return statistics.fmean(trace.reward for trace in traces), self._test_output(traces)
+
+    async def _play(self, task: Any, endpoint: AbstractAsyncContextManager[str]) -> Any:
+        from verifiers.v1.clients import EvalClientConfig, ModelContext
+
+        container = self._containers.slot() if self._containers else nullcontext()
+        async with self._slots, container, endpoint as url:
+            client = EvalClientConfig(base_url=url, api_key_var=NO_KEY)
+            return await self._environment.run_episode(task, ModelContext(model="policy", client=client))
+
+    def _test_output(self, traces: list[Any]) -> str:
+        return self._hide(traces[-1].info.get(OUTPUT, "")) if traces else ""
 
     def _task(self, row: dict[str, Any]) -> Any:
         data = self._task_type.data_type().model_validate(row[COLUMN])

@@ -14,6 +14,7 @@ from typing import Any
 from megarl.environments.verifiers.leftovers import guarded_folder, remove_instance_logs
 from megarl.environments.verifiers.loading import KEY, error_line, sections_of
 from megarl.plugins.loader import Unusable
+from megarl.runtime.patches import patch
 
 SLOTS = "MEGARL_CONTAINER_SLOTS"  # "NAME COUNT": the run's name for this machine's slots, and their default number
 MAX_PROCESSES = 4096  # and threads, in one container
@@ -85,9 +86,11 @@ class Containers:
             stop_instance(runtime)
             remove_instance_logs(runtime._instance)
 
-        ApptainerRuntime.start = DockerRuntime.start = start
-        ApptainerRuntime.cleanup = cleanup
-        apptainer.cli = docker.cli = cli_with_limit
+        patch(ApptainerRuntime, "ApptainerRuntime.start", start)
+        patch(DockerRuntime, "DockerRuntime.start", start)
+        patch(ApptainerRuntime, "ApptainerRuntime.cleanup", cleanup)
+        patch(apptainer, "apptainer.cli", cli_with_limit)
+        patch(docker, "docker.cli", cli_with_limit)
 
     @asynccontextmanager
     async def slot(self) -> AsyncIterator[None]:

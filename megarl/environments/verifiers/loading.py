@@ -5,7 +5,7 @@ verifiers' own are a cloud runtime, a harness that runs the model's shell comman
 
 from __future__ import annotations
 
-import importlib.util
+import importlib
 import json
 import os
 import shutil
@@ -19,10 +19,12 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from megarl.plugins.loader import Unusable, first_line
+from megarl.runtime.libraries import check_libraries
+from megarl.runtime.patches import patch
 from megarl.runtime.secrets import with_variables, without_secrets
+from megarl.runtime.versions import installation
 
 KEY = "environment.verifiers"
-RELEASE = "0.4."
 NO_KEY = "MEGARL_NO_KEY"  # the variable with the endpoint's API key; verifiers' default is the user's cloud key
 
 
@@ -100,38 +102,48 @@ def advise_container(agent: str) -> str:
 
 
 def _prepare(taskset: str) -> None:
-    from importlib.metadata import version
-
-    found = version("verifiers") if importlib.util.find_spec("verifiers") else "none"
-    if not found.startswith(RELEASE):
-        raise Unusable(
-            f"{KEY} needs verifiers {RELEASE}x, but {sys.executable} has {found}; install it in a virtual environment "
-            "of its own, and name its interpreter in environment.python"
-        )
+    os.environ.setdefault("HARBOR_TELEMETRY", "0")
+    _check_import("verifiers.v1")
+    check_libraries("verifiers")
     if PathFinder.find_spec(module_of(taskset).partition(".")[0], [here := os.getcwd()]):
         sys.path.append(here)  # tool servers, which start in other folders, import the task set too
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), here]))
     os.environ.setdefault("VF_RUN_ID", uuid.uuid4().hex)
-    os.environ.setdefault("HARBOR_TELEMETRY", "0")
     _run_scripts_without_downloads()
     _read_harbor_folders()
     _share_one_http_client()
 
 
+def _check_import(module: str) -> None:
+    try:
+        importlib.import_module(module)
+    except Exception as error:  # other releases of its dependencies may raise anything
+        cause = f"{sys.executable} can't import {module} ({reason(error):.100})"
+        raise Unusable(f"{cause}; {installation('verifiers')}") from None
+
+
+def limit_commands(seconds: float) -> None:
+    """Give each command of the bash harness this long, in place of an hour. The harness then tells the policy."""
+    from verifiers.v1.harnesses.bash import harness
+
+    source = harness.CHAT_PROGRAM_SOURCE.replace("timeout=3600", f"timeout={seconds:g}")
+    patch(harness, "CHAT_PROGRAM_SOURCE", source)
+
+
 def _run_scripts_without_downloads() -> None:
     """Have the subprocess runtime run the null and bash harnesses by this interpreter, which has what they need."""
-    from verifiers.v1.harnesses.utils.launch import CHAT_PROGRAM_SOURCE
+    from verifiers.v1.harnesses.utils.launch import CHAT_PROGRAM
     from verifiers.v1.runtimes import Runtime, SubprocessRuntime
 
     async def prepare_uv_script(runtime: Any, script: str | bytes, *arguments: Any, **options: Any) -> list[str]:
-        if script == CHAT_PROGRAM_SOURCE:
-            await runtime.write(".harness.py", CHAT_PROGRAM_SOURCE.encode())
+        if isinstance(script, str) and script.startswith(CHAT_PROGRAM):
+            await runtime.write(".harness.py", script.encode())
             return [sys.executable, str(runtime.workdir / ".harness.py")]
         if not shutil.which("uv"):
             raise RuntimeError("this task set runs a script with uv, which is not on PATH; install it")
         return await Runtime.prepare_uv_script(runtime, script, *arguments, **options)
 
-    SubprocessRuntime.prepare_uv_script = prepare_uv_script
+    patch(SubprocessRuntime, "Runtime.prepare_uv_script", prepare_uv_script)
 
 
 def _read_harbor_folders() -> None:
@@ -141,8 +153,7 @@ def _read_harbor_folders() -> None:
     download = taskset.dataset_dir
 
     def dataset_dir(config: Any) -> Path:
-        if not importlib.util.find_spec("harbor"):
-            raise Unusable(f"{sys.executable} lacks Harbor; install 'verifiers[harbor]' for Python 3.12 or later")
+        _check_import("harbor.models.task.task")
         if config.dataset.startswith(("/", "./", "../")):
             if not Path(config.dataset).is_dir():
                 raise Unusable(
@@ -152,7 +163,7 @@ def _read_harbor_folders() -> None:
             return Path(config.dataset).resolve()
         return download(config)
 
-    taskset.dataset_dir = dataset_dir
+    patch(taskset, "dataset_dir", dataset_dir)
 
 
 def _share_one_http_client() -> None:
@@ -163,7 +174,7 @@ def _share_one_http_client() -> None:
     build = relay.build_async_httpx
     limits = httpx.Limits(max_connections=None, max_keepalive_connections=0)
     shared = httpx.AsyncClient(timeout=None, limits=limits, verify=False, trust_env=False)  # plain HTTP on loopback
-    relay.build_async_httpx = lambda config: shared if config.api_key_var == NO_KEY else build(config)
+    patch(relay, "build_async_httpx", lambda config: shared if config.api_key_var == NO_KEY else build(config))
 
 
 def _config(settings: dict[str, Any]) -> Any:
