@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 
 from megarl.data.folders import PATTERN, is_file_name
-from megarl.runtime.log import ADVICE
+from megarl.runtime.log import CORRECTED
 from megarl.runtime.outputs import publish, scratch
 from megarl.runtime.terminal import note, warn_once
 from megarl.runtime.urls import URL, cause_of, is_outage, open_url
@@ -23,8 +23,11 @@ def cache_folder() -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "megarl/data"
 
 
-def local_copy(setting: str, url: str) -> str:
-    """Return the local name of the file, folder or pattern at a URL. Files that haven't changed are downloaded once."""
+def local_copy(setting: str, url: str, is_begun: bool) -> str:
+    """Return the local name of the file, folder or pattern at a URL. Files that haven't changed are downloaded once.
+
+    The last download may be outdated, so in an outage it serves only a run that `is_begun` on this data.
+    """
     fs, path = open_url(url, setting)
     root = PATTERN.split(path.rstrip("/"))[0].rpartition("/")[0]
     copies = cache_folder() / _digest(url)
@@ -46,9 +49,9 @@ def local_copy(setting: str, url: str) -> str:
                 publish(new, copy)
     except Exception as error:  # each storage's library has its own types
         failure, earlier = f"{setting}={url} can't be read ({cause_of(error)})", [*copies.glob("[!.]*")]
-        if not (earlier and is_outage(error)):
+        if not (is_begun and earlier and is_outage(error)):
             raise UserError(f"{failure}; check the URL, the credentials and the network") from None
-        warn_once(ADVICE, f"{failure}; using the last download", setting)
+        warn_once(CORRECTED, f"{failure}; using the last download", setting)
         copy = max(earlier, key=os.path.getmtime)
     return str(copy / path.removeprefix(f"{root}/"))
 

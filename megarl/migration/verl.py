@@ -174,7 +174,10 @@ def _data(draft: Draft) -> None:
     for key, part in (("data.max_prompt_tokens", "prompt"), ("rollout.max_response_tokens", "response")):
         length = draft.copy(key, origin := f"data.max_{part}_length", int)
         _same(source, f"{ROLLOUT}.{part}_length", origin, length)
-    if not source.get("data.filter_overlong_prompts", bool):
+    if source.get("data.filter_overlong_prompts", bool):
+        draft.copy("eval.max_prompt_tokens", "data.max_prompt_length", int)
+        draft.set("run.accept", ["dropped_prompts", "partial_evaluation"], "data.filter_overlong_prompts")
+    else:
         draft.differences.append(common.LONG_PROMPTS)
 
 

@@ -19,8 +19,8 @@ def bucket(tmp_path, monkeypatch):
     fs.rm("/team", recursive=True)
 
 
-def read(url):
-    rows = Rows("data.train", url)
+def read(url, is_begun=False):
+    rows = Rows("data.train", url, is_begun=is_begun)
     return {rows.id_of(where): row["question"] for where, row in rows}, rows.fingerprints()
 
 
@@ -32,7 +32,7 @@ def test_a_url_has_the_same_rows_ids_and_fingerprints_on_every_machine(name, que
     assert read(f"memory://team/{name}") == (rows, fingerprints)
 
 
-def test_a_file_is_downloaded_again_only_if_it_has_changed_and_serves_in_an_outage(bucket, monkeypatch, capsys):
+def test_a_file_is_downloaded_again_only_if_it_has_changed_and_resumes_in_an_outage(bucket, monkeypatch, capsys):
     url = "memory://team/set/a.jsonl"
     before = read(url)
     assert read(url) == before and capsys.readouterr().err.count("downloading") == 1
@@ -45,7 +45,9 @@ def test_a_file_is_downloaded_again_only_if_it_has_changed_and_serves_in_an_outa
 
     with monkeypatch.context() as patch:
         patch.setattr(type(bucket), "info", unreachable)
-        assert read(url) == after and "using the last download" in capsys.readouterr().err
+        assert read(url, is_begun=True) == after and "using the last download" in capsys.readouterr().err
+        with pytest.raises(UserError, match="can't be read"):
+            read(url)
 
 
 @pytest.mark.parametrize("url", ["memory://team/set/c.jsonl", "memory://team/set/*.csv", "nothing://team/a.jsonl"])

@@ -53,6 +53,8 @@ def test_verls_defaults_are_written_out():
     ("given", "expected"),
     [
         (f"{ACTOR}.use_kl_loss=True", {"recipe.kl_coef": 0.001, "recipe.kl_estimator": "k3"}),
+        ("data.filter_overlong_prompts=True data.max_prompt_length=300", {"eval.max_prompt_tokens": 300}),
+        ("data.filter_overlong_prompts=True", {"run.accept": ["dropped_prompts", "partial_evaluation"]}),
         ("trainer.save_freq=20", {"run.checkpoint_every": 20, "run.keep_every": 20}),
         ("trainer.save_freq=20 trainer.max_actor_ckpt_to_keep=3", {"run.keep_every": 0, "run.keep_checkpoints": 3}),
         (f"trainer.save_freq=5 {ACTOR}.checkpoint.save_contents=[model,hf_model]", {"run.export_every": 5}),

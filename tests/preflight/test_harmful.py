@@ -80,6 +80,8 @@ def any_source(data_source, solution_str, ground_truth, extra_info): return 1.0
 def positional(r, groups, ok, n): return r
 def confirmed(r, groups, ok, n, /): return r
 def with_reference(logprobs, advantages, ref_logprobs=None): return logprobs * advantages
+def detached(logprobs, advantages, entropy): return logprobs.detach() * advantages + entropy
+def attached(logprobs, advantages, entropy): return logprobs * advantages + entropy
 def noisy(logprobs): return logprobs * random.random()
 def seeded(logprobs, step): return logprobs * random.Random(step).random()
 def scaled(logprobs): return logprobs * COEF[0]
@@ -201,6 +203,12 @@ CASES: dict[str, Case] = {
         ["data.eval=test.jsonl", "eval.max_prompt_tokens=32"],
         {"test.jsonl": jsonl(sums([20, 21, 10**36]))},
         ["eval.max_prompt_tokens=40"],
+    ),
+    "long prompts": Case(
+        Harmful.DROPPED_PROMPTS,
+        "2 of the 10 training prompts of train.jsonl have over 32 tokens",
+        files={"train.jsonl": jsonl(sums([*range(8), 10**35, 10**36]))},
+        fix=["data.max_prompt_tokens=40"],
     ),
     "missing split": Case(
         Harmful.WRONG_SPLIT,
@@ -361,6 +369,12 @@ CASES: dict[str, Case] = {
         ["recipe=grpo", "recipe.token_objective=mistakes:with_reference"],
         fix=["run.track_kl=true"],
     ),
+    "detached objective": Case(
+        Harmful.NO_POLICY_GRADIENT,
+        "trains only the entropy",
+        ["recipe.token_objective=mistakes:detached"],
+        fix=["recipe.token_objective=mistakes:attached"],
+    ),
     "random objective": Case(
         Harmful.RANDOM_OBJECTIVE,
         "is not deterministic",
@@ -400,6 +414,13 @@ CASES: dict[str, Case] = {
         "reward.name=mistakes:brief is ignored",
         ["recipe=grpo", "environment.name=mistakes:scoring", "reward.name=mistakes:brief"],
         fix=["reward.name=environment + mistakes:brief"],
+        during_run=True,
+    ),
+    "default reward that is named": Case(
+        Harmful.IGNORED_REWARD,
+        "reward.name=math is ignored",
+        ["environment.name=mistakes:scoring", "reward.name=math"],
+        fix=["reward.name=environment + math"],
         during_run=True,
     ),
     "episode without its images": Case(

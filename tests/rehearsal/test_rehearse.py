@@ -56,7 +56,7 @@ def test_other_kinds_of_run_update_their_policy_at_full_length(settings, tmp_pat
 def test_recurrent_layers_are_also_rehearsed_on_a_tree(nemotron_h, tmp_path):
     """The prompts are too short for auto to share them."""
     settings = f"model.path={nemotron_h} data.max_prompt_tokens=8 rollout.engines=1 recipe=reinforce"
-    done = rehearse(tmp_path / "run", *settings.split(), "--keep")
+    done = rehearse(tmp_path / "run", *settings.split(), "run.accept=[dropped_prompts]", "--keep")
     assert done.returncode == 0, done.stdout + done.stderr
     computed = [row["tokens/pass"] for row in rows_of(tmp_path / "run.rehearsal/run/metrics.jsonl")[1:]]
     assert computed[0] == computed[2] == 16 * (8 + 48 - 1) > computed[1]
