@@ -273,7 +273,7 @@ def _is_local_adapter(config: Config) -> bool:
     """Return whether the run starts from an adapter, and none of its models has weights to download."""
     from megarl.models.storage.hub import pinned_name
 
-    names = config.model.adapter, config.model.path, config.model.reference
+    names = config.model.adapter, config.model.path, config.model.reference, config.rollout.drafter
     return bool(names[0]) and all(pinned_name(name) == name for name in names if name)
 
 

@@ -60,7 +60,7 @@ def check_not_owned(arguments: VllmArguments) -> None:
     if speculation and not (isinstance(speculation, dict) and speculation.get("method") in WITHOUT_DRAFT_MODEL):
         raise UserError(
             "rollout.vllm.speculative_config: weight sync doesn't load a draft model; use a method without one "
-            f"({', '.join(WITHOUT_DRAFT_MODEL)}), or rollout.speculative_tokens"
+            f"({', '.join(WITHOUT_DRAFT_MODEL)}), rollout.speculative_tokens or rollout.drafter"
         )
     if isinstance(speculation, dict) and speculation.get("rejection_sample_method") == "synthetic":
         raise UserError(

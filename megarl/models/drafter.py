@@ -20,13 +20,7 @@ if TYPE_CHECKING:
     from megarl.config import Config
 
 WEIGHT_FILES = ("*.safetensors", "pytorch_model*.bin", "mask_embedding.pt")
-# vLLM's method, by the class that config.json names. Other classes with "Eagle3" in their names are EAGLE-3 too.
-METHODS = {
-    "DFlashDraftModel": "dflash",
-    "DSparkDraftModel": "dspark",
-    "Qwen3DSparkModel": "dspark",  # also DeepSeek's DFlash, which is DSpark with a Markov head of rank 0
-    "Gemma4DSparkModel": "dspark",
-}
+DSPARK_CLASSES = ("DSparkDraftModel", "Qwen3DSparkModel", "Gemma4DSparkModel")  # DeepSeek's DFlash names them too
 EAGLE_CLASSES = {"llama": "Eagle3LlamaForCausalLM", "qwen3": "Eagle3Qwen3ForCausalLM"}  # in vLLM, by model_type
 USUAL_DRAFTS = {"eagle3": 3, "dflash": 7, "dspark": 7}  # each further draft costs EAGLE-3 one more pass
 
@@ -75,7 +69,7 @@ def method_of(keys: dict[str, Any]) -> str | None:
     model_class = str((keys.get("architectures") or [""])[0])
     if "Eagle3" in model_class or (model_class == "LlamaForCausalLM" and "draft_vocab_size" in keys):
         return "eagle3"
-    return METHODS.get(model_class)
+    return {"DFlashDraftModel": "dflash", **dict.fromkeys(DSPARK_CLASSES, "dspark")}.get(model_class)
 
 
 @cache

@@ -68,10 +68,6 @@ def _rejected_share(rejected: np.ndarray, kept: np.ndarray) -> float:
     return recent(rejected) / (recent(rejected + kept) or 1.0)
 
 
-def _share_of_break_even(break_even: np.ndarray, accepted: np.ndarray) -> float:
-    return recent(accepted / break_even)
-
-
 def _failed_share(errors: np.ndarray, calls: np.ndarray) -> float:
     """Return the share of a tool's calls that have failed in the last steps that had any; 0 if they are too few."""
     count = calls[-WINDOW:].sum()
@@ -429,7 +425,7 @@ ALARMS = (
     Rule(
         ADVICE,
         "engines/break_even_length",
-        _share_of_break_even,
+        lambda break_even, accepted: recent(accepted / break_even),
         "Drafts yield only {value:.0%} of the tokens per decode step that would pay for them",
         "Speculative decoding makes generation slower, by the planner's rates for an H100.",
         f"Resume with a drafter that suits the present policy (rollout.drafter), or with {NO_DRAFTS}.",

@@ -5,13 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-import torch
-
 from megarl.config import Config
 from megarl.models.architecture import Architecture
 from megarl.models.drafter import DraftModel, drafter_folder, drafter_of
 from megarl.models.storage.hub import pinned_name
-from megarl.models.storage.weight_files import stored_tensors
 from megarl.types import UserError
 
 WITHOUT_HIDDEN_STATES = ("gemma3_text", "glm4_moe", "glm4_moe_lite")  # vLLM's models that lack SupportsEagle3
@@ -58,30 +55,19 @@ def _misfits(config: Config, arch: Architecture, model_type: str, drafter: Draft
 
 def _check_weights(drafter: DraftModel, folder: Path) -> None:
     """vLLM leaves a drafter's missing tensors uninitialised, without an error."""
-    shapes = _stored_shapes(folder)
-    layers = range(drafter.arch.num_layers)
-    needed = ["fc.weight", *(f"layers.{layer}.mlp.down_proj.weight" for layer in layers)]
+    from transformers.modeling_utils import load_state_dict
+
+    shapes = {}
+    for file in [*folder.glob("*.safetensors")] or folder.glob("pytorch_model*.bin"):
+        try:
+            tensors = load_state_dict(file, map_location="meta")
+        except Exception as error:  # safetensors, torch and pickle each raise their own types
+            raise UserError(f"{file} can't be read ({type(error).__name__}); download it again") from None
+        shapes |= {name.replace("midlayer.", "layers.0."): tuple(tensor.shape) for name, tensor in tensors.items()}
+    needed = ["fc.weight", *(f"layers.{layer}.mlp.down_proj.weight" for layer in range(drafter.arch.num_layers))]
     if drafter.arch.vocab_size < drafter.policy_sizes["vocab_size"]:
         needed += ["lm_head.weight", "d2t"]
-    for name in needed:
-        if name not in shapes:
-            raise UserError(f"its weight files lack {name}; use the whole published checkpoint")
-    if shapes["fc.weight"] != (expected := (drafter.arch.hidden_size, drafter.input_features)):
-        raise UserError(
-            f"fc.weight is {shapes['fc.weight']}, but config.json implies {expected}; use the published files"
-        )
-
-
-def _stored_shapes(folder: Path) -> dict[str, tuple[int, ...]]:
-    """Return the shapes in the files that vLLM loads. The original EAGLE-3 has a .bin file, and its own layer name."""
-    shapes: dict[str, tuple[int, ...]] = {}
-    if files := [file.name for file in folder.glob("*.safetensors")]:
-        shapes = {stored.name: tuple(stored.view.get_shape()) for stored in stored_tensors(folder, files).values()}
-    else:
-        for file in folder.glob("pytorch_model*.bin"):
-            try:
-                tensors = torch.load(file, map_location="meta", weights_only=True)
-            except Exception as error:  # torch, pickle and zipfile each raise their own types
-                raise UserError(f"{file} can't be read ({type(error).__name__}); download it again") from None
-            shapes |= {name: tuple(tensor.shape) for name, tensor in tensors.items()}
-    return {name.replace("midlayer.", "layers.0."): shape for name, shape in shapes.items()}
+    if missing := [name for name in needed if name not in shapes]:
+        raise UserError(f"its weight files lack {missing[0]}; use the whole published checkpoint")
+    if shapes["fc.weight"] != (shape := (drafter.arch.hidden_size, drafter.input_features)):
+        raise UserError(f"fc.weight is {shapes['fc.weight']}, but config.json implies {shape}; use the published files")

@@ -13,6 +13,7 @@ import yaml
 from model_families import FAMILIES, WITH_IMAGES
 from mtp_heads import WITH_HEAD, add_head
 from oracle.prompts import Prompts
+from tiny_drafters import write_untrained
 from tiny_models import VOCABULARY, make_model
 from transformers import AutoTokenizer
 from vision_models import make_vision_model, with_pictures
@@ -105,6 +106,8 @@ def write_inputs(folder, settings, cache):
     policy = settings["+policy"]
     write_data(folder / "data", "images" in policy)
     shutil.copytree(model(cache, policy, seed=0), folder / "models/policy")
+    if drafter := settings.get("rollout.drafter"):
+        write_untrained(Path(drafter).name, folder / "models/policy", folder / drafter)
     if settings.keys() & {"model.reference", "teacher.url"}:
         traits = settings["+teacher"]
         family = [name for name in (*traits, *policy, "qwen2") if name in FAMILIES][0]

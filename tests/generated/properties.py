@@ -14,8 +14,8 @@ from megarl.config import Config
 from megarl.monitoring.alarm_rules import RULES
 
 WITH_CONCURRENT_TURNS = ("user_code:branching", "user_code:rewarding")  # the order in which they finish counts
-# A random model rarely answers, let alone correctly, and its routers are unbalanced. In a long run, the alarms about
-# that are right.
+# A random model rarely answers, let alone correctly, its routers are unbalanced, and drafts miss its tokens. In a
+# long run, the alarms about that are right.
 OF_THE_POLICY = (
     "reward/no_answer",
     "response/truncated",
@@ -23,6 +23,7 @@ OF_THE_POLICY = (
     "updates/skipped",
     "reward/part/.+",
     "experts/idle",
+    "engines/break_even_length",
 )
 COLLAPSED_ENTROPY = 1e-7  # as at a tiny temperature: a sampled token's probability is 1 in float32
 

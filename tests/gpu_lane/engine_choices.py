@@ -144,10 +144,13 @@ def _linear_layers(runner, in_fp8):
 
 
 def _has_full_graphs(runner, size, drafts):
-    """Whether a decode step of so many sequences replays one CUDA graph, and so does each pass of an MTP head."""
+    """Whether a decode step of so many sequences replays one CUDA graph, and so does each pass that drafts."""
     tokens, adapters = 1 + drafts, int(runner.lora_config is not None)
     graphs = [runner.cudagraph_manager.dispatch(size, size * tokens, tokens, adapters, max_query_len=tokens)]
-    if runner.get_draft_model() is not None:
+    if hasattr(runner.speculator, "query_cudagraph_manager"):  # of DFlash and DSpark
+        block = runner.speculator.num_query_per_req
+        graphs.append(runner.speculator.query_cudagraph_manager.dispatch(size, size * block, block, 0))
+    elif runner.get_draft_model() is not None:
         graphs.append(runner.speculator.prefill_cudagraph_manager.dispatch(size, graphs[0].num_tokens, tokens, 0))
         if drafts > 1:
             graphs.append(runner.speculator.decode_cudagraph_manager.dispatch(size, size, 1, 0))
@@ -162,6 +165,12 @@ def _start(options, with_images):
     own = {"distributed_executor_backend": _first_worker(), "skip_tokenizer_init": not with_images}
     _engines.append(LLM(**release_options() | options | own))
     return _engines[-1].llm_engine.engine_core.engine_core
+
+
+def _own_gib(drafter, policy):
+    """Without weight files, vLLM lets a drafter share the policy's embedding and output layer."""
+    shared = set(policy.parameters())
+    return sum(weight.nbytes for weight in drafter.parameters() if weight not in shared) / 2**30 if drafter else 0
 
 
 def _choices(core):
@@ -184,6 +193,8 @@ def _choices(core):
         "context parallel": config.parallel_config.decode_context_parallel_size,
         "drafts": sorted(set(drafts[1:])),
         "cache tokens": config.cache_config.kv_cache_size_tokens,
+        "drafter": type(runner.get_draft_model()).__name__,
+        "drafter GiB": _own_gib(runner.get_draft_model(), runner.model),
     }
 
 
@@ -229,6 +240,7 @@ def ask(case):
     from megarl.config import load_config
     from megarl.models.decode_context import check_decode_context
     from megarl.models.family import architecture, read_hf_config
+    from megarl.preflight.drafter import check_drafter
     from megarl.rollout.engines.adapters import adapter_options, check_adapters, policy_manifest
     from megarl.rollout.engines.engine import engine_environment
     from megarl.rollout.engines.options import check_engine_options, engine_options
@@ -249,6 +261,7 @@ def ask(case):
         check_shapes(config.rollout, arch)
         check_decode_context(config, arch, on_gpu=True)
         check_adapters(config, arch, on_gpu=True)
+        check_drafter(config, arch, read_hf_config(folder).model_type, weights=False)
 
     try:
         config = load_config(name, [f"model.path={folder}", *settings])
@@ -259,6 +272,8 @@ def ask(case):
     del os.environ["CUDA_VISIBLE_DEVICES"]  # one node stands for all of the engine's
     manifest = policy_manifest(config, arch)
     options = engine_options(config, on_gpu=True) | adapter_options(manifest)
+    if config.rollout.drafter:  # only its config.json is here
+        options["speculative_config"]["draft_load_config"] = {"load_format": "dummy"}
     core = _start(options, config.data.images)
     synced = {"moved by a sync": _moved_by_a_sync(core, manifest)} if "SYNCED_LAYERS" in os.environ else {}
     return _choices(core) | {"warnings": warnings} | synced

@@ -10,6 +10,7 @@ from pathlib import Path
 import emulated_gpu
 import pytest
 import yaml
+from published_drafters import DRAFTERS, drafter_folder
 from published_models import MODELS, WITH_IMAGES, published_files
 from vision_models import TORCHVISION
 
@@ -157,6 +158,21 @@ def test_a_config_is_fast_at_every_batch_size_or_refused(ask, name, variant):
 )
 def test_other_numbers_of_sequences_and_drafts_have_full_graphs_too(ask, case):
     assert ask(case)["without full graph"] == []
+
+
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("name", "variant"),
+    [*itertools.product(DRAFTERS, ["plain"]), ("deepseek-ai/dspark_qwen3_4b_block7", "blocks+fp8_cache+lora")],
+)
+def test_a_published_drafter_is_fast_at_every_batch_size(ask, name, variant, tmp_path):
+    settings = [f"rollout.drafter={drafter_folder(tmp_path, name)}", *map(SETTINGS.get, variant.split("+"))]
+    choices = ask(" ".join([DRAFTERS[name][0], *settings]))
+    assert "refused" not in choices, choices["refused"]
+    assert choices["without full graph"] == [] and {*choices["attention"]} <= FAST_ATTENTION
+    assert choices["async scheduling"] and choices["prefix caching"] and choices["drafter GiB"] > 0
+    assert max(choices["drafts"]) == (3 if "eagle3" in name else 7)
 
 
 @pytest.mark.full

@@ -1,6 +1,7 @@
 """Reading a drafter in each publisher's layout, refusing one that doesn't fit, and the engine's arguments for it."""
 
 import json
+from pathlib import Path
 
 import pytest
 import torch
@@ -14,6 +15,7 @@ from megarl.models.family import architecture, read_hf_config
 from megarl.preflight.drafter import check_drafter
 from megarl.preflight.model import check_model
 from megarl.rollout.engines.options import check_engine_options, engine_options
+from megarl.run.models import with_models
 from megarl.types import UserError
 
 DSPARK, EAGLE = "deepseek-ai/dspark_qwen3_4b_block7", "deepseek-ai/eagle3_qwen3_4b_ttt7"
@@ -138,6 +140,18 @@ def test_missing_wrong_or_cut_weights_are_refused(tiny, file, save):
     (folder / file).write_bytes((folder / file).read_bytes()[:-100])
     with pytest.raises(UserError, match=f"^rollout.drafter=.*{file}"):
         check_drafter(config, arch, "llama")
+
+
+def test_a_hub_id_is_fetched_with_its_bin_file_and_recorded_with_its_commit(tiny, hub):
+    config, folder, tensors = tiny
+    torch.save(tensors, folder / "pytorch_model.bin")
+    commit = hub.push("models/org/drafter", folder)
+    named = load_config("quickstart", [f"model.path={config.model.path}", "rollout.drafter=org/drafter"])
+    assert most_drafts(named) == 3 and not any(".bin" in request for request in hub.requests)
+    check_model(named, "eval")  # an evaluation keeps the name
+    assert Path(engine_options(named, on_gpu=True)["speculative_config"]["model"], "pytorch_model.bin").is_file()
+    hub.offline()
+    assert with_models(named).model_dump()["rollout"]["drafter"] == f"org/drafter@{commit}"
 
 
 def test_drafts_are_greedy_by_default_and_refused_on_cpus(tiny):

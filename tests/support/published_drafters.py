@@ -50,7 +50,7 @@ DRAFTERS = {
         "gemma4_12b",
         MODELS["gemma4_12b"][1]
         | {key: _DSPARK[key] for key in (*_OF_BLOCKS, "block_size", "num_hidden_layers", "layer_types")}
-        | {"architectures": ["Gemma4DSparkModel"], "model_type": "gemma4_unified_text", "mask_token_id": 4}
+        | {"architectures": ["Gemma4DSparkModel"], "mask_token_id": 4}
         | {"num_target_layers": 48, "target_layer_ids": [5, 17, 29, 41, 46], "tie_word_embeddings": False},
     ),
     "z-lab/Qwen3.5-4B-DFlash": (
@@ -93,6 +93,7 @@ DRAFTERS = {
         {
             "architectures": ["Eagle3Speculator"],
             "speculators_model_type": "eagle3",
+            "speculators_config": {"algorithm": "eagle3", "verifier": {"name_or_path": "Qwen/Qwen3-32B"}},
             "draft_vocab_size": 32000,
             "norm_before_residual": True,
             "target_hidden_size": None,

@@ -39,12 +39,12 @@ def speculation_options(
         drafts |= {"method": drafter.method, "model": str(drafter.folder.absolute())}
         drafts["draft_load_config"] = {"load_format": "hf"}  # else it would get dummy weights, like the policy
         drafts["draft_sample_method"] = "probabilistic" if config.rollout.sample_drafts else "greedy"
-        changes["hf_overrides"] = partial(_for_policy_or_drafter, options["hf_overrides"], drafter.hf_overrides)
+        changes["hf_overrides"] = partial(_for_policy_and_drafts, options["hf_overrides"], drafter.hf_overrides)
         if drafter.block:  # its own pass has a whole block for every sequence
             schedule = [*schedule, (1, config.rollout.max_sequences, most)]
     elif uses_head(config):
         drafts["method"] = "mtp"
-        changes["hf_overrides"] = partial(_for_policy_and_head, options["hf_overrides"])
+        changes["hf_overrides"] = partial(_for_policy_and_drafts, options["hf_overrides"], {})
     else:
         drafts |= {"method": "ngram_gpu", **LOOKUP}
     return changes | {"speculative_config": drafts} | _larger_graphs(options, schedule)
@@ -63,16 +63,11 @@ def _larger_graphs(options: dict[str, Any], schedule: Sequence[tuple[int, int, i
     return {"compilation_config": compilation | {"cudagraph_capture_sizes": sorted(sizes)}}
 
 
-def _for_policy_or_drafter(of_policy: Overrides, of_drafter: dict[str, Any], hf_config: Any) -> Any:
-    """vLLM applies one function to both configurations."""
-    if hf_config.model_type != "speculators" and not method_of(vars(hf_config)):
-        return _for_policy_and_head(of_policy, hf_config)
-    hf_config.update(of_drafter)
-    return hf_config
-
-
-def _for_policy_and_head(overrides: Overrides, hf_config: Any) -> Any:
-    """vLLM applies a function to the head's configuration too, after its own changes, but no mapping."""
+def _for_policy_and_drafts(overrides: Overrides, of_drafter: dict[str, Any], hf_config: Any) -> Any:
+    """vLLM applies a function to a head's or drafter's configuration too, after its own changes, but no mapping."""
+    if hf_config.model_type == "speculators" or method_of(vars(hf_config)):
+        hf_config.update(of_drafter)
+        return hf_config
     own = {key: getattr(hf_config, key) for key in OF_HEAD if hf_config.model_type.endswith("_mtp")}
     if callable(overrides):
         hf_config = overrides(hf_config)
@@ -106,6 +101,7 @@ class DrafterBackup:
         self.tensors: dict[str, Tensor] = {}  # on the GPU
         for path, module in drafter.named_modules(prefix="drafter") if drafter else ():
             attributes = vars(module) | dict(module.named_parameters(recurse=False))
+            attributes["cos_sin_cache"] = getattr(module, "cos_sin_cache", None)  # vLLM may change other buffers
             for name, value in attributes.items() if module not in shared else ():
                 if isinstance(value, Tensor) and value.is_cuda and value.numel() and name != "kv_cache":
                     self.tensors[f"{path}.{name}"] = value.data

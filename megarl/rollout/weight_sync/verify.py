@@ -17,22 +17,16 @@ ROTARY = "cos_sin_cache"
 
 class WeightVerifier:
     def __init__(
-        self,
-        model: nn.Module,
-        dtype: torch.dtype,
-        device: torch.device,
-        adapters: dict[str, Tensor] | None = None,
-        drafter: dict[str, Tensor] | None = None,
+        self, model: nn.Module, dtype: torch.dtype, device: torch.device, adapters: dict[str, Tensor] | None = None
     ) -> None:
         self._model, self._dtype, self._device, self._adapters = model, dtype, device, adapters or {}
-        self._drafter = drafter or {}
         self._expected: dict[str, int] = {}
 
     def forget(self, only_adapters: bool) -> None:
-        """A sync is about to write the weights. None changes rotary tables or a drafter."""
-        for name in self._adapters if only_adapters else [*self._expected]:
-            if not name.endswith(ROTARY) and name not in self._drafter:
-                self._expected.pop(name, None)
+        """A sync is about to write the weights. None writes rotary tables."""
+        written = self._adapters if only_adapters else [name for name in self._expected if not name.endswith(ROTARY)]
+        for name in written:
+            self._expected.pop(name, None)
 
     def remember(self) -> None:
         """Take the weights as they are now to be right. Earlier values stand unless a sync has written others."""
@@ -54,7 +48,7 @@ class WeightVerifier:
 
     def _tensors(self) -> Iterator[tuple[str, Tensor]]:
         yield from ((name, param.data) for name, param in self._model.named_parameters() if param.numel())
-        yield from (self._adapters | self._drafter).items()
+        yield from self._adapters.items()
         for name, buffer in self._model.named_buffers():
             if name.endswith(ROTARY):
                 yield name, buffer.to(self._dtype)  # vLLM converts it at its first use

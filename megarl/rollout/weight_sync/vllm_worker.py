@@ -6,6 +6,7 @@ import signal
 from typing import Any
 
 import torch
+from vllm import ModelRegistry
 from vllm.config import set_current_vllm_config
 from vllm.platforms import current_platform
 
@@ -39,6 +40,7 @@ if current_platform.is_cpu():
     torch.nn.modules.module.register_module_module_registration_hook(keep_convolution_unpacked)
 else:
     find_graphs_for_all_drafts()
+    ModelRegistry.register_model("Gemma4DSparkModel", "megarl.rollout.engines.vllm_gemma_drafter:Gemma4Drafter")
 
 
 class Extension:
@@ -59,8 +61,8 @@ class Extension:
         dtype = self.vllm_config.model_config.dtype
         with set_current_vllm_config(self.vllm_config):
             self._sync_model = EngineModel(model, Manifest(**manifest), dtype, self.device)
-        adapters = self._sync_model.adapters.buffers
-        self._sync_verifier = WeightVerifier(model, dtype, self.device, adapters, self._sync_drafter.tensors)
+        beside_model = self._sync_model.adapters.buffers | self._sync_drafter.tensors  # every sync writes them
+        self._sync_verifier = WeightVerifier(model, dtype, self.device, beside_model)
 
     def call_sync(self, method: str, arguments: list[Any] | None) -> Any:
         """Call a `sync_` method with this worker's argument. A failed sync is returned, not raised: vLLM would take
