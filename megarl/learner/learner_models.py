@@ -30,7 +30,7 @@ from megarl.learner.model import (
 from megarl.learner.modules.images import Vision
 from megarl.learner.modules.lora import add_adapters, merged, save_adapters, unmerged
 from megarl.learner.modules.routing import watch_routers
-from megarl.learner.modules.token_rows import add_token_rows
+from megarl.learner.modules.token_rows import add_token_rows, sum_tied_gradients
 from megarl.learner.offload import LearnerOffload
 from megarl.learner.safe_kernels import SafeKernels
 from megarl.learner.trainable import Trainable
@@ -105,6 +105,8 @@ class LearnerModels:
             self.backward_end_time = time.perf_counter()  # from here on, ranks wait for other replicas of the model
             # The loss carries its denominator, so Megatron must not divide by a token count.
             finalize_model_grads(model, None, **groups)
+            if self.config.lora_tokens:
+                sum_tied_gradients(model)
 
         megatron_config = transformer_config(hf_config, self.kernels.learner, self.config.model.precision)
         megatron_config.perform_initialization = False  # every weight is loaded

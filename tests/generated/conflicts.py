@@ -63,7 +63,6 @@ OF_VARIANTS = {
         FAMILIES[trait].passes_on for trait in settings["+teacher"] if trait in FAMILIES
     ),
     "unusable Given: it has no sampling mask": lambda settings: settings.get("rollout.sampling_mask"),  # by advice
-    "rows of tied embeddings can't be trained across": lambda settings: settings.get("learner.lora.tokens"),
     "holds no critic": lambda settings: True,
     "is a dp_reshardable checkpoint": lambda settings: "layout" in settings.get("+first_without", ()),
     "are only in this model's routed experts": lambda settings: True,

@@ -20,6 +20,7 @@ from megarl.run.prompt_settings import with_prompt_settings
 from megarl.runtime.formats import migrate_config
 from megarl.types import UserError
 
+PIPELINE = "learner.pipeline_model_parallel_size=2"
 CONFIG = """
 run: {dir: run, steps: 4, export: true}
 model: {path: base, precision: fp32}
@@ -32,16 +33,17 @@ rollout: {max_response_tokens: 8}
 
 
 @pytest.fixture
-def tokens(tmp_path, monkeypatch):
+def tokens(request, tmp_path, monkeypatch):
     """Make a project whose model has never read <|im_start|>, nor predicted <|im_end|>; return their ids."""
     monkeypatch.chdir(tmp_path)
-    tokenizer = tokenizer_for(TEMPLATES["qwen2_5"])
+    tokenizer, is_tied = tokenizer_for(TEMPLATES["qwen2_5"]), getattr(request, "param", False)
     tokenizer.add_tokens(["<|spare|>"], special_tokens=True)
     sizes = {"vocab_size": len(tokenizer), "eos_token_id": tokenizer.eos_token_id, "num_hidden_layers": 2}
-    tokenizer.save_pretrained(make_model(tmp_path / "base", "llama", tie_word_embeddings=False, **sizes))
+    tokenizer.save_pretrained(make_model(tmp_path / "base", "llama", tie_word_embeddings=is_tied, **sizes))
     start, end, spare = tokenizer.convert_tokens_to_ids(["<|im_start|>", "<|im_end|>", "<|spare|>"])
     tensors = load_file("base/model.safetensors")
-    tensors[EMBEDDING][start], tensors[HEAD][spare] = 0, tensors[HEAD][end]
+    head = tensors[EMBEDDING if is_tied else HEAD]
+    tensors[EMBEDDING][start], head[spare] = 0, head[end]
     save_file(tensors, "base/model.safetensors", {"format": "pt"})
     (tmp_path / "rows.jsonl").write_text(
         "".join(json.dumps({"question": f"{i}?", "answer": "ok"}) + "\n" for i in range(8))
@@ -71,17 +73,27 @@ def test_a_run_of_an_earlier_release_gains_no_rows(tokens):
 
 @pytest.mark.full
 @pytest.mark.processes
-def test_the_rows_survive_a_resume_in_another_layout_an_export_and_a_conversion(tokens, tmp_path, mesh):
+@pytest.mark.parametrize(
+    ("tokens", "matrices", "ranks", "later"),
+    [
+        (False, (EMBEDDING, HEAD), 2, ["learner.tensor_model_parallel_size=2", "learner.sequence_parallel=true"]),
+        (True, (EMBEDDING,), 4, [PIPELINE]),
+    ],
+    ids=["untied", "tied"],
+    indirect=["tokens"],
+)
+def test_the_rows_survive_a_resume_in_another_layout_an_export_and_a_conversion(
+    tokens, matrices, ranks, later, tmp_path, mesh
+):
     config, whole, run = tmp_path / "run.yaml", tmp_path / "whole", tmp_path / "run"
     train(config, whole, command="sft")
-    train(config, run, "run.steps=2", "learner.world_size=2", "learner.pipeline_model_parallel_size=2", command="sft")
-    parallel = ["learner.world_size=2", "learner.tensor_model_parallel_size=2", "learner.sequence_parallel=true"]
-    train(config, run, *parallel, "--resume", command="sft")
+    train(config, run, "run.steps=2", f"learner.world_size={ranks}", PIPELINE, command="sft")
+    train(config, run, "learner.world_size=2", *later, "--resume", command="sft")
     for ours, theirs in zip(metrics_of(run), metrics_of(whole), strict=True):
         assert ours["optim/grad_norm"] == pytest.approx(theirs["optim/grad_norm"], rel=1e-4)
     convert("to-hf", run, tmp_path / "converted", None, mesh)
     base, expected = HuggingFaceFiles("base"), HuggingFaceFiles(whole / "hf")
-    for name in (EMBEDDING, HEAD):
+    for name in matrices:
         assert (expected[name] != base[name]).any(1).nonzero().flatten().tolist() == tokens
         for files in (run / "hf",), (tmp_path / "converted",), ("base", run / "adapter"):
             torch.testing.assert_close(HuggingFaceFiles(*files)[name], expected[name], atol=1e-4, rtol=0)

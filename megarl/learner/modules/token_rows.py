@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch
+from megatron.core.parallel_state import get_embedding_group
 from megatron.core.tensor_parallel import mappings
 from torch import Tensor
 
@@ -19,11 +20,14 @@ EMBEDDING, HEAD = f"{NAME}/input", f"{NAME}/output"  # among a chunk's adapters;
 class TokenRows(torch.nn.Module):
     """What is added to these tokens' rows of a frozen matrix. All tensor-parallel ranks hold all of it."""
 
-    def __init__(self, layer: Any, tokens: Sequence[int], mesh: Mesh) -> None:
+    def __init__(self, layer: Any, tokens: Sequence[int], mesh: Mesh, is_tied: bool) -> None:
         super().__init__()
         self.layer, self.active = (layer,), True  # in a tuple, so that it doesn't become a submodule
         size, width = layer.weight.shape
         self.delta = torch.nn.Parameter(layer.weight.new_zeros(len(tokens), width))
+        self.has_copy = is_tied and mesh.pp_size > 1  # the first and the last stage each have these rows
+        # As on Megatron's tied weights: both copies are sharded alike, and only the first counts in norms.
+        vars(self.delta).update(shared_embedding=self.has_copy, shared=self.has_copy and mesh.is_last_stage)
         self._tokens = torch.tensor(tokens, device=mesh.device)
         self._places = (self._tokens // size == mesh.tp_rank).nonzero().flatten()  # of those in this rank's shard
         self._rows = self._tokens[self._places] % size
@@ -54,15 +58,23 @@ class TokenRows(torch.nn.Module):
 
 
 def add_token_rows(model: Stage, tokens: Sequence[int] | None, mesh: Mesh) -> None:
-    """Make these tokens' rows trainable in a model that has adapters. A tied model must have one pipeline stage."""
+    """Make these tokens' rows trainable in a model that has adapters."""
     if not tokens:
         return
     first, last = model.chunks[0], model.chunks[-1]
+    is_tied = last.share_embeddings_and_output_weights
     if mesh.is_first_stage:
-        rows = first.adapters[EMBEDDING] = TokenRows(first.embedding.word_embeddings, tokens, mesh)
+        rows = first.adapters[EMBEDDING] = TokenRows(first.embedding.word_embeddings, tokens, mesh, is_tied)
         first.embedding.word_embeddings.register_forward_hook(rows.beside_embedding)
-    if mesh.is_last_stage and not last.share_embeddings_and_output_weights:
-        last.adapters[HEAD] = TokenRows(last.output_layer, tokens, mesh)
+    if mesh.is_last_stage and not (is_tied and mesh.is_first_stage):
+        last.adapters[EMBEDDING if is_tied else HEAD] = TokenRows(last.output_layer, tokens, mesh, is_tied)
+
+
+def sum_tied_gradients(chunks: Sequence[torch.nn.Module]) -> None:
+    """Add up the gradients of the rows that both the first and the last pipeline stage have."""
+    for rows in (module for chunk in chunks for module in chunk.modules()):
+        if isinstance(rows, TokenRows) and rows.has_copy:
+            torch.distributed.all_reduce(rows.delta.main_grad, group=get_embedding_group())  # type: ignore[attr-defined]
 
 
 def trained_output_weight(model: Stage) -> Tensor:
