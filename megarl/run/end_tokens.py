@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from megarl.types import UserError
 ALIKE = 0.99  # cosine of two output rows: those of tokens that were never a target all get the same gradient
 VANISHED = 0.01  # of the median norm: weight decay leaves no more of an embedding that was never read
 SAMPLED = 1024  # rows that give the median
+LIKELIER = 7.0  # log-probs: a served teacher has another end token if that is about 1,000 times as likely
 
 
 def untrained_tokens(config: Config) -> list[int]:
@@ -65,24 +67,22 @@ def _template_tokens(data: DataConfig, tokenizer: Any) -> set[int]:
 
 
 def check_token_rows(config: Config) -> None:
-    """Raise UserError if the learner can't train the rows of learner.lora.tokens."""
+    """Raise UserError if the model lacks a token of learner.lora.tokens."""
     tokens = config.lora_tokens
     if not tokens:
         return
     arch, key = architecture(read_hf_config(config.model.path)), f"learner.lora.tokens={tokens}"
     if max(tokens) >= arch.vocab_size:
         raise UserError(f"{key}, but the model has {arch.vocab_size} tokens; use ids below that")
-    if arch.tied_embeddings and config.learner.pipeline_model_parallel_size > 1:
-        raise UserError(
-            f"{key}: the rows of tied embeddings can't be trained across pipeline stages; set "
-            "learner.pipeline_model_parallel_size=1, or train all weights with learner.lora=null"
-        )
 
 
-def check_teachers_end(config: Config) -> None:
-    """Report a model.reference that ends its responses with another token than the policy, and so penalises ending."""
+def check_teachers_end(config: Config, served: Callable[[list[int]], float] | None = None) -> None:
+    """Report a teacher that ends its responses with another token than the policy, and so penalises ending.
+
+    The teacher is model.reference, or else `served`, which returns its log-prob of a sequence's last token.
+    """
     model, data = config.model, config.data
-    if not (model.reference and config.has_local_reference and config.recipe.needs_reference):
+    if not (config.recipe.needs_reference and (served or model.reference and config.has_local_reference)):
         return
     tokenizer = policy_tokenizer(model)
     turn_end = response_end(data, tokenizer) if data.chat_template else None
@@ -92,15 +92,33 @@ def check_teachers_end(config: Config) -> None:
         stops = [token for folder in folders for token in stop_tokens(generation_settings(Path(folder)))]
         return turn_end if turn_end is not None and turn_end in stops else eos
 
-    student, teacher = end_of(model.path, model.adapter or model.path), end_of(model.reference)
+    student = end_of(model.path, model.adapter or model.path)
+    if served and config.teacher:
+        key, name = "teacher.model", config.teacher.model
+        context = _answered(data, tokenizer)[-config.max_sequence_tokens + 1 :]
+        candidates = {
+            end for end in (student, turn_end, tokenizer.eos_token_id, tokenizer.pad_token_id) if end is not None
+        }
+        teacher = max(candidates, key=lambda end: served([*context, end]) + (LIKELIER if end == student else 0))
+    else:
+        key, name = "model.reference", str(model.reference)
+        teacher = end_of(name)
     if student == teacher or config.run.init_from and teacher == turn_end:  # an earlier stage may have taught it
         return
     ends = tokenizer.convert_ids_to_tokens([student, teacher])
     words = (
-        f"the policy ends its responses with {ends[0]}, but model.reference={model.reference} with {ends[1]}, so the "
+        f"the policy ends its responses with {ends[0]}, but {key}={name} with {ends[1]}, so the "
         "KL penalises every ending; use a reference that ends as the policy does, or first teach the policy the "
         "reference's responses with megarl sft and data.chat_template=true"
     )
     if config.recipe.reward_coef:
-        return warn(ADVICE, words, "model.reference")
-    harmful(Harmful.OTHER_END_TOKEN, words, "model.reference")
+        return warn(ADVICE, words, key)
+    harmful(Harmful.OTHER_END_TOKEN, words, key)
+
+
+def _answered(data: DataConfig, tokenizer: Any) -> list[int]:
+    """Return the tokens of a question and its whole answer, before the token that ends it."""
+    question, answer = "1+1=", "2"
+    chat = [{"role": "user", "content": question}, {"role": "assistant", "content": ANSWER}]
+    prompt = try_render(data, tokenizer, chat, False).rpartition(ANSWER)[0] if data.chat_template else question
+    return tokenizer(prompt + answer, add_special_tokens=not data.chat_template)["input_ids"]

@@ -10,9 +10,12 @@ import mock_teacher
 import oracle
 import pytest
 import torch
+from chat_templates import TEMPLATES, tokenizer_for
 from documented_metrics import undocumented
 from generated import inputs
+from safetensors.torch import load_file, save_file
 from small_runs import metrics_of, rows_of
+from tiny_models import make_model
 from vllm_server import vllm_serve
 from whole_runs import megarl, train
 
@@ -20,6 +23,7 @@ from megarl.algorithms.distillation import top_k_kl
 from megarl.config import load_config
 from megarl.data.tokenizer import load_tokenizer
 from megarl.rollout.teacher.served import check_teacher
+from megarl.runtime.terminal import HarmfulFinding
 from megarl.types import UserError
 
 pytestmark = pytest.mark.processes
@@ -158,6 +162,27 @@ def test_a_teacher_that_cannot_be_matched_is_refused(job, server, settings, mess
     file.write_text(json.dumps(tokenizer))
     with mock_teacher.teacher(**server) as url, pytest.raises(UserError, match=message):
         check_teacher(load_config("base.yaml", [*DISTIL, *served(url), *settings]), load_tokenizer("models/policy"))
+
+
+def test_a_served_teacher_with_another_end_token_is_refused(job):
+    tokenizer = tokenizer_for(TEMPLATES["qwen2_5"])
+    for name, end in (("base", "</s>"), ("chat", "<|im_end|>")):
+        tokenizer.eos_token = end
+        sizes = {"vocab_size": len(tokenizer), "eos_token_id": tokenizer.eos_token_id, "tie_word_embeddings": False}
+        tokenizer.save_pretrained(make_model(Path(name), "llama", **sizes))
+        tensors = load_file(f"{name}/model.safetensors")
+        tensors["model.embed_tokens.weight"][:, 0] = 100  # so the head's first column is a bias
+        tensors["lm_head.weight"][tokenizer.eos_token_id, 0] = 5
+        save_file(tensors, f"{name}/model.safetensors", {"format": "pt"})
+
+    def check(policy, teacher):
+        settings = [*served(url), f"teacher.model={teacher}", f"model.path={policy}", "data.chat_template=true"]
+        check_teacher(load_config("base.yaml", [*DISTIL, *settings]), load_tokenizer(policy))
+
+    with mock_teacher.teacher() as url:
+        check("chat", "chat")
+        with pytest.raises(HarmfulFinding, match="with </s>, but teacher.model=chat with <.im_end.>"):
+            check("base", "chat")
 
 
 @pytest.mark.full

@@ -21,6 +21,7 @@ from megarl.rewards.process import NoVerdict, Workers
 from megarl.rewards.scoring import Limits
 from megarl.rollout.engines.messages import Request, Response
 from megarl.rollout.teacher.client import Question
+from megarl.run.end_tokens import check_teachers_end
 from megarl.runtime.cgroups import cores
 from megarl.runtime.log import ADVICE
 from megarl.runtime.secrets import public
@@ -85,6 +86,10 @@ class Teacher:
         """Wait for `Client.score`. Raises NoVerdict."""
         return self._background.run(self._answer(asked))
 
+    def last_logprob(self, token_ids: list[int]) -> float:
+        """Wait for the log-prob of a sequence's last token. Raises NoVerdict."""
+        return float(self.ask(Question(token_ids, token_ids[-1:], 0))["teacher_logprobs"][0, 0])
+
     def close(self) -> None:
         self._background.close()
 
@@ -123,6 +128,7 @@ def check_teacher(config: Config, tokenizer: Any) -> None:
             raise UserError(f"{key} accepts at most {found['context']} tokens; start it with --max-model-len {needed}")
         try:
             teacher.ask(Question(ids[:2], ids[1:2], top_k))
+            check_teachers_end(config, teacher.last_logprob)
         except NoVerdict as failure:
             fix = f"start it with --max-logprobs {top_k}, or lower recipe.kl_top_k" if top_k else "see its log"
             raise UserError(f"{key}: {failure}; {fix}") from None
