@@ -49,9 +49,14 @@ class _Part(BaseModel):
     model_config = ConfigDict(extra="allow")
 
 
+def _unquoted(arguments: Any) -> Any:
+    """Return the mapping of a JSON text that was encoded twice; any other value as it is."""
+    return decoded(arguments) if isinstance(arguments, str) and arguments.startswith('"') else arguments
+
+
 class Function(_Part):
     name: str = Field(min_length=1)
-    arguments: dict[str, Any] | str = Field(
+    arguments: Annotated[dict[str, Any] | str, BeforeValidator(_unquoted)] = Field(
         {}, validation_alias=AliasChoices("arguments", "args", "parameters", "input")
     )
 
@@ -159,7 +164,7 @@ def _with_role(number: int, message: Any) -> dict[str, Any]:
         raise BadMessage(f"message {number} has no role")
     if "value" in message and "content" not in message:
         message["content"] = message.pop("value")
-    return message | {"role": ROLES.get(message["role"].casefold(), message["role"])}
+    return message | {"role": ROLES.get(message["role"].strip().casefold(), message["role"])}
 
 
 def _with_calls(number: int, message: dict[str, Any], turns: list[Turn]) -> dict[str, Any]:
@@ -197,7 +202,12 @@ def _without_parts(number: int, message: dict[str, Any]) -> list[dict[str, Any]]
             results += _without_parts(number, {"role": "tool", "tool_call_id": part.pop("tool_use_id", None), **part})
         else:
             key, field = ("thinking", "thinking") if kind == "thinking" else ("text", "content")
-            message[field] = f"{message.get(field, '')}{part.pop(key, '')}"
+            text = part.pop(key, "")
+            if isinstance(text, list):  # Mistral's thinking has parts of its own
+                text = _without_parts(number, {"role": "assistant", "content": text})[-1]["content"]
+            if not isinstance(text, str):
+                raise BadMessage(f"a part's `{key}` in message {number} is not text")
+            message[field] = f"{message.get(field, '')}{text}"
             message |= {f"content.{name}": value for name, value in part.items()}  # which nothing reads
     return results if results and not message["content"] else [*results, message]
 

@@ -17,10 +17,11 @@ MAX_TRUTH = 400
 
 
 def previews_of(config: Config, command: str, problems: Problems, tokenizer: Any) -> dict[str, str]:
-    """Return a text for each source, about its first problem."""
+    """Return a text for each source, about its first usable problem."""
     previews = {}
     for source, index in problems.firsts.items():
-        problem = problems[index]
+        usable = (problems[i] for i in range(index, len(problems)) if problems[i].id not in problems.skipped)
+        problem = next(usable, problems[index])
         task = config.of_tasks[problem.task]
         (prompt,) = prompt_texts(task.data, [problem], tokenizer)
         scope = ", before the environment adds to it" if task.environment.has_episodes else ""

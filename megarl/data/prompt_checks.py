@@ -8,6 +8,7 @@ from array import array
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from heapq import nlargest
+from itertools import compress
 from typing import Any, Literal
 from unicodedata import normalize
 
@@ -50,6 +51,13 @@ def check_prompts(
     """
     limit = data.max_prompt_tokens
     rows = sample_rows(problems, lambda row: is_overlong(row.text, limit) or is_overlong(row.answer, limit))
+    losses = []
+    if with_responses:
+        targets = targets_for(data, tokenizer)
+        rows = [*compress(rows, targets.fits(rows, None))]  # Demonstrations drops and lists the rejected ones
+        if targets.rejected and not rows:
+            raise UserError(f"{targets.rejected[0].row}: {targets.rejected[0].reason}")
+        losses = [f"{first}: {loss}" for loss, (_, first) in targets.losses.items()]
     texts = prompt_texts(data, rows, tokenizer) if rows else []
     rows = [row for row, text in zip(rows, texts, strict=True) if not is_overlong(text, limit)]
     if not rows:  # too long to be tokenised; load_prompts drops and counts such rows
@@ -88,9 +96,7 @@ def check_prompts(
         told += check_keys(problems, str(tokenizer.chat_template) if data.chat_template else "", with_responses)
     if with_responses:
         check_responses(rows, tokenizer)
-        targets = targets_for(data, tokenizer)
-        targets.fits(rows, None)
-        told += [f"{first}: {loss}" for loss, (_, first) in targets.losses.items()]
+        told += losses
     first: dict[tuple[int, ...], Problem] = {}
     for row, ids in zip(rows, prompts, strict=True):
         same = first.setdefault(tuple(ids), row)

@@ -8,17 +8,20 @@ from dataclasses import replace
 from megarl.config import DataConfig
 from megarl.data.benchmarks import Layout, UnusableRow, list_in, messages_in, tools_in
 from megarl.data.columns import Row, folded, has, scalar_of, value_of
-from megarl.data.conversations import Turn, is_empty, is_trained, reply_of
+from megarl.data.conversations import LOSS_FLAGS, Turn, is_empty, is_trained, reply_of
 from megarl.data.problems import Problem
 from megarl.data.row_settings import KWARGS, with_row_settings
 from megarl.data.shown import is_placed
-from megarl.data.templates import reasoning_of
+from megarl.data.templates import calls_of, reasoning_of
+from megarl.runtime.log import ADVICE
+from megarl.runtime.terminal import warn_once
 
 FURTHER_PARTS = ("input", "system", "history", KWARGS)
 _LAYOUTS = (
     Layout(("instruction",), "output"),
     Layout(("conversations",), "conversations"),
     Layout(("messages",), "messages"),
+    Layout(("conversation",), "conversation"),
     Layout(("prompt",), "completion"),
 )
 _DEFAULT_COLUMNS = tuple(DataConfig.model_fields[key].default for key in ("prompt_key", "answer_key"))
@@ -31,7 +34,14 @@ def layouts_for(configured: Layout) -> tuple[Layout, ...]:
 
 def sft_problem(data: DataConfig, configured: Layout, where: str, row: Row) -> tuple[Problem, set[str]]:
     """Return a row's problem, and the folded names of the columns that it is made of. Raises UnusableRow."""
-    layout = next((layout for layout in layouts_for(configured) if layout.fits(row)), configured)
+    layouts = [layout for layout in layouts_for(configured) if layout.fits(row)] or [configured]
+    # A table of merged data sets has the columns of all their layouts.
+    layout, *others = [layout for layout in layouts if _has_response(layout, row)] or layouts
+    for other in others:
+        if other.problem == (other.answer,) and layout.problem != (layout.answer,):
+            words = f"sft trains on column '{layout.answer}', not on the conversations beside it; for those, set"
+            warn_once(ADVICE, f"{words} data.prompt_key={other.answer} data.answer_key={other.answer}", "data.train")
+    _check_row_flags(where, row)
     problem, parts = _demonstration(data, layout, where, row), {}
     if data.auto_format and folded(layout.problem[0]) == "instruction" and not problem.turns:
         names = [name for name in ("input", "history") if has(row, name) and name != folded(layout.answer or "")]
@@ -47,6 +57,20 @@ def sft_problem(data: DataConfig, configured: Layout, where: str, row: Row) -> t
     if problem.turns:
         problem = problem.replaced(text="\n".join(turn["content"] for turn in problem.turns))
     return problem, used | parts.keys()
+
+
+def _has_response(layout: Layout, row: Row) -> bool:
+    return has(row, layout.answer or "") and value_of(row, layout.answer or "") not in (None, "", [])
+
+
+def _check_row_flags(where: str, row: Row) -> None:
+    """Raise UnusableRow if a column excludes the row or parts of it, as `label` does in TRL's unpaired preferences."""
+    for name in (*LOSS_FLAGS, "label") if "completion" in row else LOSS_FLAGS:
+        flags = row.get(name)
+        spellings = ("false",) if name == "label" else ("false", "0", "0.0")
+        if any(flag.strip("[] ").casefold() in spellings for flag in str(flags).split(",")):
+            fix = "put loss flags into the messages, or rename the column"
+            raise UnusableRow(f"{where}: column '{name}' is {reprlib.repr(flags)}, which may exclude a response; {fix}")
 
 
 def _demonstration(data: DataConfig, layout: Layout, where: str, row: Row) -> Problem:
@@ -101,6 +125,8 @@ def _check_targets(data: DataConfig, column: str, messages: tuple[Turn, ...]) ->
             raise UnusableRow(f"{column}: message {number} has the weight {turn['weight']:g}; use 0 or 1")
         if is_empty(turn) and not reasoning_of(turn) and not turn.get("tool_responses"):
             raise UnusableRow(f"{column}: message {number} is empty")
+        if not all(isinstance(call["function"]["arguments"], dict) for call in calls_of(turn)):
+            raise UnusableRow(f"{column}: the arguments of a call in message {number} are not a JSON object")
 
 
 def _history(where: str, value: object) -> list[dict[str, str]]:

@@ -53,7 +53,7 @@ def report(rows: list[Unusable], kept: int, setting: str, fix: str, is_whole: bo
     )
 
 
-def recorded(source: str, where: str, error: UnusableRow) -> Unusable:
+def recorded(source: str, where: str, error: UserError) -> Unusable:
     return Unusable(source, where, str(error).removeprefix(where).removeprefix(":").strip())
 
 

@@ -20,13 +20,12 @@ from megarl.types import UserError
 
 def check_demonstrations(config: Config, tokenizer: Any, problems: Problems, split: Split) -> None:
     demonstrations = Demonstrations(config, tokenizer, problems, split)
-    key, unusable = (
-        "data.train" if split == "train" else "data.validation",
-        Counter(row.source for row in problems.unusable),
-    )
+    key = "data.train" if split == "train" else "data.validation"
+    unusable = Counter(row.source for row in problems.unusable)
+    unread = Counter(row.source for row in problems.unusable if row.row not in problems.skipped)
     bounds = pairwise([*problems.firsts.values(), len(problems)])
     for source, (start, stop) in zip(problems.firsts, bounds, strict=True):
-        too_long, total = demonstrations.prompts.dropped_of.get(source, 0), stop - start + unusable[source]
+        too_long, total = demonstrations.prompts.dropped_of.get(source, 0), stop - start + unread[source]
         if too_long + unusable[source] <= max(FEW_SHARE * total, 1):
             continue
         if too_long >= unusable[source]:

@@ -25,7 +25,11 @@ SCHEMA = {"type": "object", "properties": {"town": {"type": "string", "descripti
 FUNCTION = {"name": "sky", "description": "Looks up.", "parameters": SCHEMA}
 TOOLS = [{"type": "function", "function": FUNCTION}]
 ASKED, SAID = {"role": "user", "content": "Rain?"}, {"role": "assistant", "content": "No."}
-PUBLISHED = sorted(Path(os.environ.get("MEGARL_PUBLISHED_MODELS", "none")).glob("*/chat_template.jinja"))
+MODELS = Path(os.environ.get("MEGARL_PUBLISHED_MODELS", "none"))
+PUBLISHED = {
+    file: json.loads(file.read_bytes()).get("chat_template") for file in MODELS.glob("*/tokenizer_config.json")
+}
+PUBLISHED |= {file: file.read_text(encoding="utf-8") for file in MODELS.glob("*/chat_template.jinja")}
 
 
 def drawn_chat(rng, calls=True, thinks=False, flags=True):
@@ -94,7 +98,7 @@ def spelled_row(rng, chat):
     }
     anthropic = {"name": "sky", "description": "Looks up.", "input_schema": SCHEMA}
     tools = [TOOLS, [FUNCTION], FUNCTION, [json.dumps(TOOLS[0])], [anthropic], json.dumps(TOOLS)]
-    row = {rng.choice(["tools", "functions"]): rng.choice(tools)}
+    row = {rng.choice(["tools", "functions", "Tools"]): rng.choice(tools)}
     if chat[0]["role"] == "system" and rng.random() < 0.5:
         row["system"], chat = chat[0]["content"], chat[1:]
     messages = [spelled_message(rng, message, style) for message in chat]
@@ -180,9 +184,9 @@ def test_turns_that_share_a_sequence_are_as_when_each_is_the_last(tmp_path, fami
     assert assert_each_turn_is_as_when_it_is_the_last(tmp_path, make()) >= (6 if family != "mistral" else 1)
 
 
-@pytest.mark.parametrize("file", PUBLISHED, ids=lambda file: file.parent.name)
+@pytest.mark.parametrize("file", sorted(filter(PUBLISHED.get, PUBLISHED)), ids=lambda file: file.parent.name)
 def test_published_models_give_the_tokens_of_their_templates(tmp_path, file):
-    tokenizer = tokenizer_for(file.read_text(encoding="utf-8"))
+    tokenizer = tokenizer_for(PUBLISHED[file])
     has_tools = "tool_call" in tokenizer.chat_template
     assert assert_each_turn_is_as_when_it_is_the_last(tmp_path, tokenizer) == (12 if has_tools else 7)  # 5 have calls
 
@@ -225,12 +229,62 @@ def test_a_question_that_quotes_the_next_answer_is_not_trained_on(tmp_path):
         ({"messages": [ASKED, SAID], "tools": [{"description": "Nameless."}]}, "tool 1: name"),
         ({"messages": [ASKED, SAID], "chat_template_kwargs": {"chat_template": "x"}}, "no variable"),
         ({"prompt": "Rain?", "completion": {"text": "No."}}, "neither text nor messages"),
+        ({"messages": [ASKED, SAID | {"content": [{"type": "text", "text": {"value": "No."}}]}]}, "is not text"),
+        ({"messages": [ASKED, SAID | {"function_call": {"name": "sky", "args": "{'a': 1}"}}]}, "not a JSON object"),
+        ({"messages": [ASKED, SAID], "loss_mask": [0, 0]}, "may exclude a response"),
+        ({"prompt": "Rain?", "completion": "No.", "label": False}, "may exclude a response"),
     ],
 )
 def test_an_odd_row_is_dropped_and_listed(tmp_path, row, words):
     _, problems = load(write(tmp_path / "rows.jsonl", [{"messages": [ASKED, SAID]}] * 5 + [row]))
     (dropped,) = problems.unusable
     assert len(problems) == 5 and dropped.row.endswith(":6") and words in dropped.reason
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"messages": [{"role": "system", "content": "Help.", "functions": json.dumps(TOOLS)}, ASKED, SAID]},
+        {"messages": [ASKED, SAID], "chat_template_kwargs": {"xml_tools": [json.dumps(FUNCTION)]}},
+    ],
+)
+def test_tools_in_a_place_that_the_template_does_not_read_are_harmful(tmp_path, row):
+    data, problems = load(write(tmp_path / "rows.jsonl", [row]))
+    with pytest.raises(HarmfulFinding, match="'functions'|'xml_tools'"):
+        check_prompts(data, problems, tokenizer_for(TEMPLATES["qwen2_5"]), 1000, with_responses=True)
+
+
+@pytest.mark.parametrize(
+    ("spelled", "plain"),
+    [
+        (
+            {
+                "content": [
+                    {"type": "thinking", "thinking": [{"type": "text", "text": "Dry."}]},
+                    {"type": "text", "text": "No."},
+                ]
+            },
+            {"thinking": "Dry."},
+        ),
+        (
+            {"function_call": {"name": "sky", "args": json.dumps('{"town": "N"}')}},
+            {"function_call": {"name": "sky", "args": {"town": "N"}}},
+        ),
+    ],
+)
+def test_nested_thinking_and_twice_encoded_arguments_are_read(tmp_path, spelled, plain):
+    file = write(tmp_path / "rows.jsonl", [{"conversation": [ASKED, SAID | fields]} for fields in (spelled, plain)])
+    first, second = sequences(file, tokenizer_for(TEMPLATES["qwen3"]))
+    assert first == second
+
+
+def test_a_table_of_merged_data_sets_has_each_rows_layout_and_names_an_unused_conversation(tmp_path, capsys):
+    alpaca, chat = {"instruction": "Rain?", "output": "No."}, {"messages": [ASKED, SAID]}
+    rows = [dict.fromkeys(alpaca) | chat, alpaca | {"messages": None}]
+    first, second = sequences(write(tmp_path / "rows.parquet", rows), tokenizer_for(TEMPLATES["qwen2_5"]))
+    assert first == second and not capsys.readouterr().err
+    load(write(tmp_path / "both.jsonl", [alpaca | chat]))
+    assert "data.answer_key=messages" in capsys.readouterr().err
 
 
 def test_a_response_column_that_holds_the_whole_conversation_loses_no_turn(tmp_path):
@@ -246,6 +300,9 @@ def test_a_response_column_that_holds_the_whole_conversation_loses_no_turn(tmp_p
         ({"rationale": "Dry."}, "rationale", True),
         ({"content": [{"type": "text", "text": "No.", "loss": False}]}, "content.loss", True),
         ({"tool_calls": [{"name": "sky", "kwargs": {"town": "N"}}]}, "kwargs", True),
+        ({"function": {"name": "sky"}}, "function", True),
+        ({"thought": "No."}, "thought", False),
+        ({"content": "", "tool_calls": [{"name": "sky"}], "agent": "main"}, "agent", False),
         ({"language": "en"}, "language", False),
         ({"finish_reason": "stop"}, "finish_reason", False),
     ],
@@ -261,7 +318,7 @@ def test_a_key_that_nothing_reads_is_named(tmp_path, fields, key, is_harmful):
             check(TEMPLATES["qwen2_5"])
     else:
         assert f"'{key}'" in check(TEMPLATES["qwen2_5"])[0]
-    assert not check(TEMPLATES["qwen2_5"] + f"{{% set read = messages[0]['{key}'] %}}")
+    assert key == "function" or not check(TEMPLATES["qwen2_5"] + f"{{% set read = messages[0]['{key}'] %}}")
 
 
 @pytest.mark.parametrize("command", ["train", "sft"])
