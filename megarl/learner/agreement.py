@@ -39,7 +39,7 @@ from megarl.types import Metrics, Rollout, Sample, SampleGroup
 
 PROBE_GROUPS = 64  # groups of an evaluation that the learner scores
 PROBE_TOKENS = 256  # each engine is judged on at least this many tokens, if it generated so many in the step
-FIRST_STEP_TOKENS = 4096  # in its place for the check of the sampler, in a run's first step
+SPARE_SAMPLES = 2  # of each full hundred of an engine's: so many more are scored for the check of the sampler
 
 
 def step_mismatch_metrics(
@@ -191,7 +191,7 @@ class Probe:
 
     Only responses by the current weights are compared: those of the rollout's probe, and the first PROBE_TOKENS of each
     engine. They include responses that the recipe may not learn from, because an engine that serves nonsense answers
-    everything wrongly, and most recipes skip such groups. The sampler is judged on the probe and on `_drawn_samples`.
+    everything wrongly, and most recipes skip such groups. The sampler is judged on these, and a few more.
 
     With the step's `batch` and `plan`, the probe also uses all log-probs that the step computes before its weights
     change, scores none of those a second time, and judges in `complete`. Collective; only rank 0 has rollout and batch.
@@ -228,10 +228,14 @@ class Probe:
             if batch and plan and learner.recipe.rejection == "none":
                 update_samples = [batch.sample(i) for i in _first_update_sequences(plan)]
                 deferred_ids = {id(sample) for sample in update_samples if _is_comparable(sample, self._version)}
-            if not is_truncated(config.rollout):
-                budget = FIRST_STEP_TOKENS if step == 0 else PROBE_TOKENS
-                drawn_ids = _drawn_samples(rollout, self._version, deferred_ids, budget)
-            first_samples = _first_samples_of_engines(rollout, self._version, drawn_ids)
+            # Beside samples by older weights, the current ones may be those that have finished early.
+            is_unbiased = not is_truncated(config.rollout) and all(
+                _is_comparable(sample, self._version) for sample in rollout.samples
+            )
+            spare = SPARE_SAMPLES * (len(rollout.samples) // config.rollout.engines // 100) if is_unbiased else 0
+            first_samples = _first_samples_of_engines(rollout, self._version, deferred_ids, spare)
+            if is_unbiased:  # a sample without a seed wasn't drawn
+                drawn_ids = {id(sample) for group in first_samples for sample in group.drawn if sample.seed is not None}
             to_score_now = _samples_to_score(first_samples, without=deferred_ids)
         probe_ids = {id(sample) for group in rollout.probe for sample in group.samples} if rollout else set()
         self._sample_differences = Differences(learner, drawn_ids)
@@ -326,42 +330,25 @@ def _in_random_order(rollout: Rollout) -> list[SampleGroup]:
     return sorted(groups, key=lambda group: group.samples[0].seed or 0)  # seeds are hashes
 
 
-def _drawn_samples(rollout: Rollout, version: int | None, free_ids: Set[int], budget: int) -> set[int]:
-    """Return id() of the samples on which the engines' samplers are judged.
-
-    Whether a sample is taken must not depend on its own tokens. So each engine's are taken in a random order, until
-    those that need a pass of their own, as they aren't in `free_ids`, have `budget` tokens. None is taken if some are
-    by older weights, because the others may be those that have finished early. A sample without a seed wasn't drawn.
-    """
-    groups = _in_random_order(rollout)
-    samples = [sample for group in groups for sample in group.samples if sample.seed is not None and not sample.added]
-    if not all(_is_comparable(sample, version) for sample in samples):
-        return set()
-    costs, chosen_ids = Counter[int](), set()
-    for sample in samples:
-        if costs[sample.engine] < budget:
-            chosen_ids.add(id(sample))
-            costs[sample.engine] += 0 if id(sample) in free_ids else sample.sampled_tokens
-    return chosen_ids
-
-
-def _first_samples_of_engines(rollout: Rollout, version: int | None, drawn_ids: Set[int]) -> list[SampleGroup]:
+def _first_samples_of_engines(
+    rollout: Rollout, version: int | None, free_ids: Set[int], spare: int
+) -> list[SampleGroup]:
     """Return each engine's first samples by this weight version, group by group, until the engine has PROBE_TOKENS.
 
-    The samples whose id() is in `drawn_ids`, and those whose rollout log-probs aren't finite, are included as well.
+    Further ones follow until `spare` of those need a pass of their own, as they aren't in `free_ids`. So whether a
+    sample is taken doesn't depend on its own tokens, unless its rollout log-probs aren't finite: then it always is.
     """
-    tokens_by_engine = Counter[int]()
+    tokens_by_engine, spent_by_engine = Counter[int](), Counter[int]()
     chosen_groups = []
     for group in _in_random_order(rollout):
-        chosen_samples = [
-            sample
-            for sample in group.samples
-            if (tokens_by_engine[sample.engine] < PROBE_TOKENS and _is_comparable(sample, version))
-            or id(sample) in drawn_ids
-            or not np.isfinite(sample.rollout_logprobs).all()
-        ]
-        for sample in chosen_samples:
-            tokens_by_engine[sample.engine] += sample.sampled_tokens
+        full_engines = {sample.engine for sample in group.samples if tokens_by_engine[sample.engine] >= PROBE_TOKENS}
+        chosen_samples = []
+        for sample in group.samples:
+            is_wanted = sample.engine not in full_engines or spent_by_engine[sample.engine] < spare
+            if (is_wanted and _is_comparable(sample, version)) or not np.isfinite(sample.rollout_logprobs).all():
+                chosen_samples.append(sample)
+                tokens_by_engine[sample.engine] += sample.sampled_tokens
+                spent_by_engine[sample.engine] += sample.engine in full_engines and id(sample) not in free_ids
         if chosen_samples:
             chosen_groups.append(SampleGroup(group.prompt, chosen_samples))
     return chosen_groups

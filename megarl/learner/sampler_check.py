@@ -9,7 +9,7 @@ e^-x (Ville's). With many tokens, sqrt(2 x) for the best bet is the usual z-scor
 from __future__ import annotations
 
 import math
-from dataclasses import astuple, dataclass, replace
+from dataclasses import dataclass, replace
 
 Z_LIMIT = 7.0
 LEAST_DIFFERENCE = 0.05  # nats a token; half of it allows for rounding, and for the cap on -log p
@@ -32,7 +32,7 @@ class Draws:
     least: float = 0.0  # of the least difference that counts
 
     def __add__(self, other: Draws) -> Draws:
-        return Draws(*(ours + theirs for ours, theirs in zip(astuple(self), astuple(other), strict=True)))
+        return Draws(*(ours + theirs for ours, theirs in zip(vars(self).values(), vars(other).values(), strict=True)))
 
     def allowing(self, least: float) -> Draws:
         """Return the same draws with this least difference for each token, or else with LEAST_DIFFERENCE."""

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from megarl.config import parse_config
-from megarl.learner.agreement import _drawn_samples
+from megarl.learner.agreement import _first_samples_of_engines
 from megarl.learner.mismatch_limits import Mismatch, MismatchError
 from megarl.learner.sampler_check import BETS, Z_LIMIT, Draws, surprisal_cap
 from megarl.loop.guard import BiasedSampler, EngineGuard
@@ -39,8 +39,16 @@ def test_the_chance_of_a_false_stop_in_10000_steps_of_64_engines_is_below_a_thou
     assert 10_000 * 64 * 2 * len(BETS) * math.exp(-(Z_LIMIT**2) / 2) < 1e-3
 
 
-def test_with_many_tokens_the_z_score_is_the_usual_one_but_a_small_difference_is_no_bias():
-    assert 7.5 < Draws(10**6, 8_000.0, 10.0**6).z_score(CAP) < 8  # the bets are a grid, so it is a little lower
+@pytest.mark.parametrize("tokens, best", [(10**4, 6.590), (10**6, 7.810), (10**9, 7.994)])
+def test_the_z_score_is_that_of_the_best_bet_which_nears_the_usual_one(tokens, best):
+    """The usual z-score is 8. The best bet is e / (e + s). A grid of ratio √2 loses about 1.5% of its z-score."""
+    difference = 8 * tokens**0.5
+    e, s = difference / CAP, tokens / CAP**2
+    assert math.sqrt(2 * (e - s * math.log1p(e / s))) == pytest.approx(best, abs=1e-3)
+    assert 0.98 * best < Draws(tokens, difference, tokens).z_score(CAP) <= best
+
+
+def test_a_small_difference_is_no_bias():
     draws = Draws(10**6, 40_000.0, 10.0**6).allowing(0.05)
     assert draws.z_score(CAP) > Z_LIMIT and not draws.is_biased(CAP)
 
@@ -67,19 +75,17 @@ def test_a_biased_engine_is_restarted_and_then_stops_the_run(sampler):
     assert source.restart.call_count == 1 and all(call.args[0] == {1} for call in source.discard.call_args_list)
 
 
-def test_whether_a_sample_is_judged_depends_on_neither_its_reward_nor_its_age():
+def test_whether_a_sample_is_judged_does_not_depend_on_its_reward():
     def sample(index, seed):
-        return Sample(index, np.zeros(10, np.int32), np.zeros(10, np.float32), "", "stop", np.zeros(10), seed=seed)
+        return Sample(index, np.zeros(150, np.int32), np.zeros(150, np.float32), "", "stop", np.zeros(150), seed=seed)
 
-    def seeds(rollout, free=(), version=None):
-        ids = _drawn_samples(rollout, version, {id(x) for x in rollout.samples if x.seed in free}, budget=30)
-        return {x.seed for x in rollout.samples if id(x) in ids}
+    def seeds(rollout, free=()):
+        chosen = _first_samples_of_engines(rollout, None, {id(x) for x in rollout.samples if x.seed in free}, spare=1)
+        return {x.seed for group in chosen for x in group.samples}
 
     groups = [SampleGroup(None, [sample(0, seed), sample(1, seed + 1)]) for seed in (30, 10, 20)]
     filtered = deepcopy(groups)
     filtered[1].unused.append(filtered[1].samples.pop(0))
     assert seeds(Rollout(groups)) == seeds(Rollout(filtered[:1], replaced=filtered[1:])) == {10, 11, 20}
-    assert seeds(Rollout(groups), free={21}) == {10, 11, 20}  # its own place in the update doesn't matter
-    assert seeds(Rollout(groups), free={10}) == {10, 11, 20, 21}
-    groups[0].samples[0].weight_versions[0] = -1
-    assert not seeds(Rollout(groups), version=0)
+    assert seeds(Rollout(groups), free={10, 21}) == {10, 11, 20}  # its own place in the update doesn't matter
+    assert seeds(Rollout(groups), free={20, 21, 31}) == {10, 11, 20, 21, 30}
