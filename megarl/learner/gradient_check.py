@@ -24,7 +24,7 @@ from torch import Tensor
 from megarl.algorithms.loss import is_per_token
 from megarl.batch import build_demonstration_batch
 from megarl.data.batches.batching import RankMinibatch
-from megarl.learner.layer_check import Error, layer_errors
+from megarl.learner.layer_check import Error, embedding_errors, layer_errors
 from megarl.learner.learner import Learner
 from megarl.learner.modules.routing import Routes
 from megarl.learner.parameter_groups import ParameterGroup, dithered, owned_shards, parameter_groups
@@ -98,6 +98,7 @@ def check_gradient(learner: Learner, texts: Sequence[Sequence[int]]) -> Gradient
                 break
         _confirm(check, "missing", iter(missing))
         _confirm(check, "reductions", (known_sum_errors(learner) for _ in texts))
+        _confirm(check, "embedding", (embedding_errors(learner) for _ in texts))
         _confirm(check, "layers", (layer_errors(learner, _minibatch(learner, text), sum(text)) for text in texts))
         _confirm(check, "sums", (joint_gradient_errors(learner, _of_replica(learner, text)) for text in texts))
     for name, of_texts in ratios.items():

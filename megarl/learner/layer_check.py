@@ -111,6 +111,29 @@ def layer_errors(learner: Learner, minibatch: RankMinibatch, seed: int) -> dict[
     return errors
 
 
+def embedding_errors(learner: Learner) -> dict[str, Error]:
+    """Compare a trained embedding's gradient with the known one; a tied head's would hide its faults. Collective.
+
+    With the output as its own gradient, a row's gradient is that row times the number of its tokens.
+    """
+    policy, mesh, squares = learner.policy, learner.mesh, torch.zeros(2)
+    if learner.config.learner.lora:
+        return {}
+    if mesh.is_first_stage:
+        embedding = policy.module.chunks[0].embedding.word_embeddings
+        rows = torch.arange(8, device=mesh.device) * (len(embedding.weight) // 8)  # of each rank's shard
+        tokens = torch.cat([rows + rank * len(embedding.weight) for rank in range(mesh.tp_size)] * 2)
+        policy.zero_grad()
+        with policy.chunks[0].no_sync(), torch.enable_grad():
+            output = embedding(tokens[None])
+            output.backward(output.detach().clone())
+        expected = 2 * embedding.weight.data[rows].float()
+        squares = torch.stack([embedding.weight.main_grad[rows] - expected, expected]).square().sum((1, 2)).cpu()
+    error, norm = mesh.sum(squares).sqrt()
+    size = float(error / (norm + 1e-30))
+    return {"embedding": Error(size, LIMIT, f"the embedding's gradient differs from the known one by {size:.0%}")}
+
+
 def _has_room(layer: Any) -> bool:
     """An OOM among collectives can't be recovered from, so try to allocate what the reference will take."""
     weights = [*layer.parameters()]

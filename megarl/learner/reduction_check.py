@@ -75,11 +75,17 @@ def joint_gradient_errors(learner: Learner, minibatch: RankMinibatch) -> dict[st
     routes = Routes(learner.policy.module, mesh, len(batch.tokens)) if learner.arch.experts else None
 
     def sketch_of(micro_batches: list[list[int]], routes: Routes | None = None) -> Tensor:
-        fp8, config.fp8 = config.fp8, None if is_mixed else config.fp8  # an expert's scales depend on all its tokens
+        before = dict(vars(config))
+        if is_mixed:  # an expert's scales depend on all its tokens
+            config.fp8 = None
+        # A part doesn't recompute its last layer, which shows a fault of full recomputation, and takes no more memory.
+        if len(micro_batches) == 1 and not config.fp8:
+            layers = max(len(chunk.decoder.layers) for chunk in learner.policy.module.chunks)
+            config.recompute_method, config.recompute_num_layers = "block", layers - 1
         try:
             learner.backward(replace(minibatch, micro_batches=micro_batches), routes)
         finally:
-            config.fp8 = fp8
+            vars(config).update(before)
         return _sketch([shard.gradient for _, _, shard in pieces])
 
     pieces = [(name, param, shard) for name, param, shards in owned_shards(learner.policy, mesh) for shard in shards]

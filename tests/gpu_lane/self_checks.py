@@ -18,8 +18,8 @@ from lane_cases import Case
 from megatron.core.distributed import param_and_grad_buffer
 from megatron.core.fusions import fused_bias_swiglu
 from megatron.core.pipeline_parallel.p2p_communication import P2PCommunicator
-from megatron.core.tensor_parallel import mappings
-from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
+from megatron.core.tensor_parallel import VocabParallelEmbedding, mappings
+from megatron.core.tensor_parallel.random import CheckpointFunction, get_cuda_rng_tracker
 from megatron.core.transformer.mlp import MLP
 
 from megarl.learner.learner import Learner
@@ -284,6 +284,19 @@ def experts_gradients_return_to_the_wrong_replica(mesh):
     change(
         mappings._AllToAll, "backward", lambda result, *_: (None, result[1].roll(len(result[1]) // 2, 0), *result[2:])
     )
+
+
+def embeddings_gradient_of_the_next_token(mesh):
+    def to_the_next_token(output, *_):
+        if output.requires_grad:
+            output.register_hook(lambda gradient: gradient.flatten(0, 1).roll(1, 0).view_as(gradient))
+        return output
+
+    change(VocabParallelEmbedding, "forward", to_the_next_token)
+
+
+def recomputation_keeps_only_the_residuals_gradient(mesh):
+    change(CheckpointFunction, "backward", lambda result, _, gradient, *__: (*result[:2], gradient, *result[3:]))
 
 
 def on_sm120_with_its_defect(mesh):

@@ -48,6 +48,8 @@ FAULTS = [
     ("fused_rope_has_other_angles", "qwen2 1", LAYERS),
     ("silus_derivative_lacks_a_term", "qwen2 1", LAYERS),
     ("mlps_get_the_previous_micro_batchs_gradient", "qwen2 1", f"{STOPS}.*the gradient of two micro-batches"),
+    ("recomputation_keeps_only_the_residuals_gradient", "trained 1 recompute=full", f"{STOPS}.*of two micro-batches"),
+    ("embeddings_gradient_of_the_next_token", "llama 2 tp=2", f"{STOPS}.*the embedding's gradient differs"),
     ("experts_gradients_return_to_the_wrong_replica", "qwen3_moe 2 ep=2", STOPS),
     ("tp_sums_the_heads_gradient_twice", "qwen2 2 tp=2", STOPS),
     ("gradients_averaged_over_ranks", "qwen2 2 cp=2", SUMS),
@@ -76,6 +78,8 @@ HEALTHY = [
     "deep 3 pp=3 vpp=2",
     "qwen3_moe 2 tp=2 ep=2 etp=1 balance optimizer_cpu_offload=true",
     "qwen2 2 tp=2 sequence_parallel=false",
+    "deepseek_v3 2 ep=2 deepep recompute=full replay_routes=true",
+    "llama 2 lora lora.tokens=[3,5] overlap",
     "qwen3_moe 1 packing=false",
     "qwen3_5_text 1 packing=false",
 ]
@@ -103,5 +107,5 @@ def test_a_healthy_learner_passes_and_is_left_as_it_was(lane, case):
     print(f"emulated {case}: {said}")
     assert re.search(PASSES, said) and not re.search("alarm|fails", said), said
     assert len(result["passed"]) > 2 * len(result["inconclusive"]), result
-    assert [*result["closest"]] == ["layers", "sums"], result
+    assert result["closest"].keys() - {"embedding"} == {"layers", "sums"}, result
     assert all(size < limit / 2 for size, limit, _ in result["closest"].values()), result

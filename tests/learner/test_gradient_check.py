@@ -96,7 +96,7 @@ def test_layers_are_not_compared_where_the_reference_has_no_room(mesh, monkeypat
     check = checked(mesh)[1]
     monkeypatch.setattr(torch, "empty", without_room)
     result = check()
-    assert not result.wrong and [*result.closest] == ["sums"]
+    assert not result.wrong and [*result.closest] == ["embedding", "sums"]
 
 
 @pytest.mark.slow
