@@ -44,9 +44,10 @@ def ignored_reward(config: Sections) -> str | None:
         return None
     if not config.environment.may_replace(reward.name):
         return None
+    decides = "" if reward.correct_term or reward.correct_at is None else f" reward.correct_term={ENVIRONMENT}"
     return (
         f"reward.name={reward.name} is ignored where {config.environment.setting} gives the score; to use both, set "
-        f"reward.name='{ENVIRONMENT} + {reward.name}' in a new run or stage (run.init_from)"
+        f"reward.name='{ENVIRONMENT} + {reward.name}'{decides} in a new run or stage (run.init_from)"
     )
 
 

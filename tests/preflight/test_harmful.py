@@ -420,7 +420,7 @@ CASES: dict[str, Case] = {
         Harmful.IGNORED_REWARD,
         "reward.name=math is ignored",
         ["environment.name=mistakes:scoring", "reward.name=math"],
-        fix=["reward.name=environment + math"],
+        fix=["reward.name=environment + math", "reward.correct_term=environment"],
         during_run=True,
     ),
     "episode without its images": Case(
