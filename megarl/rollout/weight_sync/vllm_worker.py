@@ -40,7 +40,8 @@ if current_platform.is_cpu():
     torch.nn.modules.module.register_module_module_registration_hook(keep_convolution_unpacked)
 else:
     find_graphs_for_all_drafts()
-    ModelRegistry.register_model("Gemma4DSparkModel", "megarl.rollout.engines.vllm_gemma_drafter:Gemma4Drafter")
+    for drafter_class in ("Qwen3DSparkModel", "Gemma4DSparkModel"):
+        ModelRegistry.register_model(drafter_class, f"megarl.rollout.engines.vllm_dspark:{drafter_class}")
 
 
 class Extension:
