@@ -42,6 +42,9 @@ def _misfits(config: Config, arch: Architecture, model_type: str, drafter: Draft
     for layer in drafter.policy_layers:
         if not 0 <= layer <= arch.num_layers:
             yield f"it reads the output of layer {layer}, but the policy has {arch.num_layers} layers; {another}"
+    if config.rollout.sample_drafts and drafter.method == "dspark" and drafter.arch.vocab_size < arch.vocab_size:
+        # vLLM keeps the map to the policy's vocabulary outside the drafter's modules, where a sleep discards it.
+        yield "vLLM can't sample from its reduced vocabulary after a sleep; use rollout.sample_drafts=false"
     if drafter.block is None:  # vLLM extends the positions of EAGLE-3 by itself
         return
     if config.rollout.speculative_tokens > drafter.block:

@@ -83,6 +83,7 @@ def test_a_drafter_that_does_not_fit_is_refused(changes, words, tmp_path):
     ("settings", "words"),
     [
         ("rollout.speculative_tokens=8", "at most 7 tokens"),
+        ("rollout.sample_drafts=true", "reduced vocabulary"),
         ("rollout.vllm.speculative_config.method=ngram", "both choose the drafts"),
         (
             "rollout.sample_drafts=true rollout.top_p=0.9 rollout.allow_truncated_sampling=true",
@@ -91,7 +92,7 @@ def test_a_drafter_that_does_not_fit_is_refused(changes, words, tmp_path):
     ],
 )
 def test_a_setting_that_can_not_be_combined_is_refused_with_advice_that_works(settings, words, tmp_path):
-    folder = drafter_folder(tmp_path, DSPARK)
+    folder = drafter_folder(tmp_path, DSPARK, draft_vocab_size=32000)
     with pytest.raises(UserError, match=words) as refusal:
         check(folder, *settings.split())
     check(folder, *settings.split(), *str(refusal.value).rpartition("; use ")[2].split())
