@@ -1,4 +1,4 @@
-"""Why a sample has ended, and what the files of samples keep to explain that."""
+"""Why a sample has ended."""
 
 from __future__ import annotations
 
@@ -26,6 +26,10 @@ class Ending(str, Enum):  # noqa: UP042  a user's interpreter may be Python 3.10
         return self.value
 
 
+ENVIRONMENT_FAILURES = (Ending.TIMEOUT, Ending.ERROR, Ending.OUTAGE, Ending.SETUP_FAILURE, Ending.WORKER_DEATH)
+TEST_OUTPUT = "test_output"  # the key of the end of a container task's test output, in an episode and in `extra`
+
+
 def ending_of(sample: Sample) -> Ending:
     """Return why a sample has ended."""
     return ending_from(sample.status, sample.finish_reason, sample.extra, (sample.episode or {}).get("ending"))
@@ -42,14 +46,3 @@ def ending_from(status: str, finish_reason: str, extra: Mapping[str, Any], of_ep
     if str(extra.get("failure")).endswith("time limit"):  # as the code reward words it
         return Ending.TIMEOUT
     return Ending(of_episode or Ending.ANSWER)
-
-
-def stored_details(sample: Sample) -> dict[str, Any]:
-    """Return a stored sample's ending and, where it has them, its reason, what was logged, and its episode."""
-    episode = sample.episode or {}
-    tested = {"test_output": episode["test_output"]} if "test_output" in episode else {}
-    details = {"reason": sample.reason or episode.get("reason"), "extra": sample.extra | tested}
-    details |= {"caused_failure": sample.caused_failure, "penalised": sample.is_penalised}
-    details |= {key: episode.get(key) for key in ("metrics", "tools", "unread")}
-    turns = {"turns": episode["turns"]} if episode else {}
-    return {"ending": str(ending_of(sample))} | {key: value for key, value in details.items() if value} | turns

@@ -80,7 +80,7 @@ def main() -> None:
     megarl("eval", CONFIG, f"model.path={FOLDER}/run/hf", *shuffled)
     steps = {"before": 0, "after": load_config(CONFIG).run.steps}
     sampled = {name: rows_of(FOLDER / f"run/samples/eval_{step:06d}.jsonl") for name, step in steps.items()}
-    sampled["after, pictures shuffled"] = [row["samples"][0] for row in rows_of(FOLDER / "shuffled/problems.jsonl")]
+    sampled["after, pictures shuffled"] = rows_of(FOLDER / "shuffled/problems.jsonl")
     results = {
         "answers": [int(row["answer"]) for row in rows_of(FOLDER / "test.jsonl")],
         "responses": {name: [row["response"] for row in rows] for name, rows in sampled.items()},

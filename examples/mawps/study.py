@@ -30,6 +30,8 @@ from megarl.run.metrics_file import read_metrics
 from megarl.runtime.files import write_whole
 from megarl.runtime.memory import LARGE_PAGES
 from megarl.runtime.processes import kill_tree
+from megarl.samples.reader import evaluation_file, read_samples
+from megarl.samples.table import by_prompt
 from megarl.types import UserError
 
 CONFIG, TRL = "examples/mawps/rl.yaml", Path(sys.prefix, "trl")
@@ -77,9 +79,9 @@ class Study:
         settings = [*self.overrides, f"run.dir={folder}", f"data.eval={data}", f"data.train={data}", *overrides]
         if code := subprocess.run([sys.executable, "-m", "megarl", "eval", CONFIG, *settings]).returncode:
             sys.exit(code)
-        rows = [json.loads(line) for line in (folder / "problems.jsonl").read_text(encoding="utf-8").splitlines()]
-        assert [row["problem"] for row in rows] == [problem.question for problem in self.test]
-        return "".join(str(row["correct"]) for row in rows)
+        groups = by_prompt(read_samples(evaluation_file(folder)))
+        assert [group[0].prompt for group in groups] == [problem.question for problem in self.test]
+        return "".join(str(sum(row.correct for row in group)) for group in groups)
 
     def baselines(self, counts: dict[str, int]) -> None:
         """Store the baselines, or check that the stored ones are of these problems and settings."""

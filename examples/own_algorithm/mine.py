@@ -46,6 +46,8 @@ def curriculum(run, state, row_ids, correct, *, pass_rate=0.75, times=2):
 
 def early_stopping(run, state, evaluation, *, patience=3, min_gain=0.0):
     """Stop after several evaluations without a new best score."""
+    if "eval/score" not in evaluation:  # the grader has failed on a whole set
+        return
     if "best" not in state or evaluation["eval/score"] > state["best"] + min_gain:
         state.update(best=evaluation["eval/score"], since=0)
     else:

@@ -44,8 +44,7 @@ def megarl(*arguments: str) -> None:
 
 def responses_in(file: Path) -> Responses:
     """Read the samples of a run's evaluation, or of `megarl eval`."""
-    rows = [json.loads(line) for line in file.read_text(encoding="utf-8").splitlines()]
-    samples = [row | row.get("samples", [{}])[0] for row in rows]
+    samples = [json.loads(line) for line in file.read_text(encoding="utf-8").splitlines()]
     return {
         name: [None if one["status"] == "truncated" else one["response"] for one in samples if one["set"] == name]
         for name in HELD_OUT

@@ -28,6 +28,8 @@ from megarl.runtime.libraries import check_libraries
 from megarl.runtime.machine import usable_gpus
 from megarl.runtime.phases import VARIABLE
 from megarl.runtime.processes import python_command, python_path
+from megarl.samples.reader import read_samples, run_files
+from megarl.samples.table import StoredSample
 from megarl.types import UserError
 
 KILLS = ("rank 0 update {}", "rank 0 annotate 2")  # of the run, and of the one that resumes it
@@ -123,14 +125,12 @@ def _first(one: dict[Any, Any], other: dict[Any, Any]) -> str | None:
 
 
 def _samples(run: Path, keys: list[str] | None = None) -> dict[str, Any]:
-    rows = {
-        file.stem: [json.loads(line) for line in file.read_text().splitlines()]
-        for file in sorted((run / "samples").glob("step_*.jsonl"))
-    }
+    columns = keys or [name for name in StoredSample.__struct_fields__ if name != "by_token"]  # the learner adds that
     return {
-        f"{name}, row {i}": {key: row[key] for key in keys or row.keys() - {"by_token"}}  # the learner adds by_token
-        for name, of in rows.items()
-        for i, row in enumerate(of)
+        f"{file.path.stem}, row {i}": {key: getattr(row, key) for key in columns}
+        for file in run_files(run)
+        if file.kind == "train"
+        for i, row in enumerate(read_samples(file))
     }
 
 

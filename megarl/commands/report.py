@@ -30,7 +30,7 @@ def main(arguments: list[str], program: str) -> None:
         formatter_class=HelpFormatter,
     )
     parser.add_argument(
-        "runs", nargs="+", type=path, metavar="RUN", help="the folder of a run or an evaluation; several are compared"
+        "runs", nargs="+", type=path, metavar="RUN", help="a run, a checkpoint or an evaluation; several are compared"
     )
     parser.add_argument("--out", type=path, metavar="FILE.html", help="default: report.html in the first of them")
     options = parser.parse_intermixed_args(arguments)

@@ -83,6 +83,13 @@ class RunConfig(Section):
     wandb_project: Runtime[str | None] = Field(
         None, description="also log to this Weights & Biases PROJECT or TEAM/PROJECT"
     )
+    mlflow_experiment: Runtime[str | None] = Field(
+        None, description="also log to this MLflow experiment, on the server that MLFLOW_TRACKING_URI names"
+    )
+    log_samples: Runtime[int] = Field(
+        4, ge=0, description="held-out problems whose response TensorBoard shows at each evaluation"
+    )
+    upload_samples: Runtime[bool] = Field(False, description="also send these problems and responses to W&B and MLflow")
     callbacks: TrainingOnly[list[Annotated[str, Field(pattern=f"^{FUNCTION}$")]]] = Field(
         [], description="module:function of each callback, called on rank 0 after every step or evaluation"
     )

@@ -56,6 +56,7 @@ class Problem:
     list_items: tuple[str, ...] = ()  # with `list_answer`, the texts of that list's items
     answer_key: str = ""  # the column that the ground truth was read from
     template_kwargs: dict[str, Any] = field(default_factory=dict)  # the column `chat_template_kwargs`
+    row_id: str = ""  # the row's own id, or else its place in its file
 
     def replaced(self, **changes: Any) -> Problem:
         """Return what dataclasses.replace would, but faster: loading does this for every row."""

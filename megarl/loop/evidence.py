@@ -23,6 +23,7 @@ from megarl.rollout.graded import files_of, write_graded
 from megarl.rollout.selection import journaled_arguments
 from megarl.rollout.source import RolloutSource
 from megarl.run.incidents import Incident, incidents_of
+from megarl.run.metrics_file import trained_steps
 from megarl.runtime.phases import report_progress
 from megarl.types import Metrics, Rollout
 
@@ -82,7 +83,7 @@ class Evidence:
             return ""
         rows = [
             row if row["step"] > start - WINDOW else {name: row[name] for name in MOVEMENT if name in row}
-            for row in job.log.recorded()
+            for row in trained_steps(job.log.recorded())
         ]
         rows += [metrics | {"step": step + 1}] if metrics else []
         incident = Incident(step + 1, start if checkpoint else 0, start + 1, what, job.config.run.on_spike, spare, rows)

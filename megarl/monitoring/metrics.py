@@ -15,7 +15,7 @@ from megarl.algorithms.reductions import Ranks, Sums
 from megarl.config.evaluation_sets import set_name
 from megarl.data.batches.batching import Plan, Update
 from megarl.data.batches.samples import SelectedSamples
-from megarl.monitoring.pass_at_k import pass_at_k
+from megarl.monitoring.pass_at_k import majority_estimate, pass_at_k
 from megarl.monitoring.reward_alarms import is_alarming
 from megarl.monitoring.scores import part_means, pass_rates, score_metrics, split_metrics
 from megarl.ops.rules import LOG_RATIO_LIMIT
@@ -52,7 +52,7 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
             if isinstance(value, (int, float)):
                 logged[f"reward/extra/{name}"].append(value)
     return {
-        "reward/mean": scores.pop("score"),
+        **({"reward/mean": scores.pop("score")} if "score" in scores else {}),
         **(_correctness(right) if len(right) else {}),
         **of_sources,
         **{f"reward/{name}": value for name, value in scores.items()},
@@ -249,7 +249,7 @@ def _add_update(sums: Sums, recipe: Recipe, update: Update) -> None:
 
 
 def evaluation_metrics(groups: list[SampleGroup], configured: int = 1) -> Metrics:
-    """Return avg@k, pass@k and the mean score, with k samples a problem; for several sets also those of each set.
+    """Return avg@k, pass@k, maj@k and the mean score, with k samples a problem; for several sets also each set's.
 
     The values over several sets are means over the sets. A sample without a verdict counts as not right;
     `eval/undecided` is the share of masked samples. `configured`: the number of sets, including any without prompts.
@@ -264,6 +264,11 @@ def evaluation_metrics(groups: list[SampleGroup], configured: int = 1) -> Metric
         )
         for name in dict.fromkeys(name for values in of_sets.values() for name in values)
     }
+    k = len(groups[0].samples)
+    if any(f"avg@{k}" in values and f"maj@{k}" not in values for values in of_sets.values()):
+        metrics.pop(f"eval/maj@{k}", None)  # it would be the mean over other sets than avg@k
+    if any("score" not in values for values in of_sets.values()):
+        metrics.pop("eval/score", None)
     metrics |= {f"eval/{name}": value for name, value in split_metrics(groups).items()}
     samples = [sample for group in groups for sample in group.samples]
     if any(sample.episode for sample in samples):
@@ -280,6 +285,8 @@ def _set_metrics(groups: list[SampleGroup]) -> Metrics:
     correct = [sum(sample.correct for sample in group.samples) for group in groups]
     samples = [sample for group in groups for sample in group.samples]
     accuracy = {f"avg@{k}": float(pass_at_k(correct, k, 1).mean()), f"pass@{k}": float(pass_at_k(correct, k, k).mean())}
+    if majority := majority_estimate([group.samples for group in groups]):
+        accuracy[f"maj@{k}"] = majority.value
     return {
         **(accuracy if groups[0].has_correctness else {}),
         **score_metrics(groups),

@@ -11,16 +11,21 @@ estimate is 1 - C(n-c, k) / C(n, k) (Chen et al. 2021, 2107.03374, eq. 1); pass@
 
 Both are Wilson score intervals for the number of independent draws that would have this variance: value (1 - value) /
 variance (Korn & Graubard 1998 do the same for clustered samples). They stay between 0 and 1. At a value of 0 or 1 they
-have the width of as many draws as there are problems or samples.
+have the width of as many draws as there are problems or samples. Near 1, the variance of pass@k doesn't shrink with
+value (1 - value), so its interval over samples is cut to that width plus 1.96 standard deviations.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import comb, sqrt
 
 import numpy as np
+
+from megarl.samples.table import StoredSample
+from megarl.types import Sample
 
 Z = 1.959963984540054  # 97.5% quantile of the standard normal distribution
 Interval = tuple[float, float]
@@ -42,7 +47,11 @@ class Estimate:
 
     @property
     def over_samples(self) -> Interval | None:
-        return None if self.sample_variance is None else _wilson(self.value, self.sample_variance, self.samples)
+        if self.sample_variance is None:
+            return None
+        low, high = _wilson(self.value, self.sample_variance, self.samples)
+        reach = Z * sqrt(self.sample_variance) + Z**2 / (self.samples + Z**2)
+        return max(low, self.value - reach), min(high, self.value + reach)
 
 
 def pass_at_k(correct: Sequence[int], n: int, k: int) -> np.ndarray:  # f64[P]
@@ -60,6 +69,23 @@ def estimate(correct: Sequence[int], n: int, k: int) -> Estimate:
         sampled = float(of_problems.sum()) / count**2 * n / (n - 1)
     drawn = float(values.var(ddof=1)) / count if count > 1 else None
     return Estimate(float(values.mean()), count, count * n, drawn, sampled)
+
+
+def majority_estimate(groups: Sequence[Sequence[Sample | StoredSample]]) -> Estimate | None:
+    """Estimate maj@n: how often a problem's commonest answer is right, with ties broken at random.
+
+    None unless there are answers, and all of them have their votes.
+    """
+    answered = [sample for samples in groups for sample in samples if sample.extracted]
+    if not answered or any(sample.vote is None for sample in answered):
+        return None
+    values = np.zeros(len(groups))
+    for number, samples in enumerate(groups):
+        votes = Counter((sample.vote, sample.correct) for sample in samples if sample.vote is not None)
+        winners = [is_correct for (_, is_correct), count in votes.items() if count == max(votes.values())]
+        values[number] = np.mean(winners or [False])
+    drawn = float(values.var(ddof=1)) / len(groups) if len(groups) > 1 else None
+    return Estimate(float(values.mean()), len(groups), sum(map(len, groups)), drawn, None)
 
 
 def mean_estimate(parts: Sequence[Estimate]) -> Estimate:
@@ -100,7 +126,8 @@ def _sampling_variances(n: int, k: int) -> np.ndarray:  # f64[n + 1]
     chances = np.zeros((n + 1, n + 1))  # chances[c, i]: i right samples at the rate of c
     chances[0, 0] = chances[n, n] = 1
     chances[1:-1] = np.exp(log_ways + i * np.log(rates) + (n - i) * np.log1p(-rates))
-    return np.maximum(chances @ values**2 - (chances @ values) ** 2, 0)
+    deviations = values - (chances @ values)[:, None]  # E[x^2] - E[x]^2 would cancel near 1
+    return (chances * deviations**2).sum(axis=1)
 
 
 def _variance_without_spread(value: float, draws: int) -> float:

@@ -22,11 +22,12 @@ def part_means(parts: Iterable[Mapping[str, float]]) -> dict[str, float]:
 
 
 def score_metrics(groups: Sequence[SampleGroup]) -> Metrics:
-    """Return `score`, over the responses that have one, and part/TERM."""
+    """Return `score`, over the responses that have one, if any does, and part/TERM."""
     samples = [sample for group in groups for sample in group.drawn]
     parts = part_means(sample.parts for sample in samples)
-    score = float(np.mean([sample.reward for sample in samples if sample.has_score] or [0.0]))
-    return {"score": score} | {f"part/{name.replace(':', '.')}": value for name, value in parts.items()}
+    rewards = [sample.reward for sample in samples if sample.has_score]
+    score = {"score": float(np.mean(rewards))} if rewards else {}
+    return score | {f"part/{name.replace(':', '.')}": value for name, value in parts.items()}
 
 
 def pass_rates(groups: Sequence[SampleGroup]) -> np.ndarray:

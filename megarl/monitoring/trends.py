@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import math
 import re
-from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -13,8 +11,11 @@ from typing import Any
 
 from megarl.config import Config
 from megarl.monitoring.alarm_rules import RULES, WINDOW, alarms
-from megarl.monitoring.pass_at_k import estimate, mean_estimate
+from megarl.monitoring.eval_results import metric_estimates
+from megarl.run.metrics_file import trained_steps
 from megarl.runtime.log import alarm
+from megarl.samples.reader import read_samples, run_file
+from megarl.samples.table import by_prompt
 from megarl.types import Metrics
 
 _ENOUGH_SAMPLES = 256  # with so many, a share is judged before WINDOW steps have passed
@@ -62,7 +63,7 @@ class Trends:
         run = self._run
         latest = run.rows[max(self._resumed_rows, len(run.rows) - WINDOW) :]
         events = alarms(_Steps(run.settings, latest), _OF_EVENTS)
-        steps = [row for row in run.rows[: WINDOW + 1] if row["step"]]
+        steps = trained_steps(run.rows[: WINDOW + 1])
         if len(steps) < WINDOW and sum(row.get("samples/generated", 0) for row in steps) < _ENOUGH_SAMPLES:
             return events
         levels = alarms(run, _OF_LEVELS)
@@ -78,15 +79,8 @@ class Trends:
         if f"{metric}/low" in evaluation:
             return
         evaluation[f"{metric}/low"] = evaluation[f"{metric}/high"] = evaluation[metric]
-        correct = defaultdict[str, Counter[str]](Counter)  # set -> problem -> its correct samples
-        file = self._folder / f"samples/eval_{int(evaluation['step']):06d}.jsonl"
-        with suppress(OSError, ValueError, KeyError), file.open(encoding="utf-8") as lines:
-            ungraded = set()  # sets without a notion of correctness
-            for sample in map(json.loads, lines):
-                correct[sample["set"]][sample["prompt_id"]] += sample["status"] == "correct"
-                if sample["status"] == "scored":
-                    ungraded.add(sample["set"])
-            k = int(metric.rpartition("@")[2])
-            sets = [estimate([*counts.values()], k, 1) for name, counts in correct.items() if name not in ungraded]
-            if sets and (interval := mean_estimate(sets).over_problems):
-                evaluation[f"{metric}/low"], evaluation[f"{metric}/high"] = interval
+        with suppress(OSError):
+            groups = by_prompt(read_samples(run_file(self._folder, "eval", int(evaluation["step"]))))
+            accuracy = metric_estimates(groups).get(metric)
+            if accuracy and accuracy.over_problems:
+                evaluation[f"{metric}/low"], evaluation[f"{metric}/high"] = accuracy.over_problems

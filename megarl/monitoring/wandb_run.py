@@ -57,6 +57,10 @@ def _log() -> tuple[int, str]:
     for event in events:
         if isinstance(event, dict):
             run.log(event)
+        elif isinstance(event, list) and event[0] == "responses":
+            step, columns = event[1]
+            rows = [*map(list, zip(*columns.values(), strict=True))]
+            run.log({"step": step, "responses": wandb.Table([*columns], rows)})
         elif isinstance(event, list):
             kind, line = event
             text = line.encode(errors="replace").decode()

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from megarl.config import Config, RewardConfig
+from megarl.monitoring.mlflow_run import check_mlflow
 from megarl.monitoring.wandb_run import check_wandb
 from megarl.run.resume import held_by, keys_of, without_task
 from megarl.runtime.log import ADVICE
@@ -42,6 +43,8 @@ def check_trackers(config: Config) -> None:
     run = config.run
     if run.wandb_project:
         check_wandb(run.wandb_project)
+    if run.mlflow_experiment:
+        check_mlflow()
     if run.prometheus_port and not _has_begun(config):
         from megarl.monitoring.prometheus import Exporter
 

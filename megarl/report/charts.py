@@ -30,8 +30,8 @@ SECTIONS = {
         ),
         Chart(
             "Held-out pass@k",
-            "This is the fraction of problems with at least one correct sample.",
-            {r"eval/pass@(\d+)": "pass@{}"},
+            "pass@k is the fraction of problems with a correct sample; maj@k, of those whose commonest answer is.",
+            {r"eval/pass@(\d+)": "pass@{}", r"eval/maj@(\d+)": "maj@{}"},
             "share",
         ),
         Chart(

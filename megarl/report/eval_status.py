@@ -10,6 +10,7 @@ from typing import Any
 
 from megarl.runtime.files import read_json
 from megarl.runtime.records import config_file
+from megarl.samples.reader import evaluation_file, read_samples
 from megarl.services.waits import read_waits
 from megarl.types import Metrics
 
@@ -34,10 +35,16 @@ class EvalStatus:
             yield "resume", self.go_on
 
 
+def evaluation_facts(folder: Path) -> list[str]:
+    """Return the number of an evaluation's problems and, once it has finished, a line of results for each set."""
+    sentences = read_eval_status(folder, "unknown").sentences()
+    return [f"{label}: {text}" if label == "problems" else text for label, text in sentences if label != "evaluation"]
+
+
 def read_eval_status(folder: Path, state: str) -> EvalStatus:
     """`state`: what the folder's lock says. Raises UserError if eval.json is damaged."""
-    rows, summary = folder / "problems.jsonl", folder / "eval.json"
-    problems = rows.read_bytes().count(b"\n") if rows.is_file() else 0
+    file, summary = evaluation_file(folder), folder / "eval.json"
+    problems = sum(row.sample == 0 for row in read_samples(file)) if file.path.is_file() else 0
     if state == "running" or not summary.is_file():
         again = shlex.join(["megarl", "eval", str(config_file(folder))]) if state == "dead" else None
         return EvalStatus(str(folder), state, problems, {}, again, read_waits(folder) if state == "running" else [])
@@ -51,4 +58,4 @@ def read_eval_status(folder: Path, state: str) -> EvalStatus:
 
 def _is_graded(of_set: dict[str, Any]) -> bool:
     accuracy = next((estimate["value"] for metric, estimate in of_set.items() if metric.startswith("avg@")), None)
-    return "score" in of_set and (accuracy is None or abs(of_set["score"] - accuracy) > 1e-9)
+    return of_set.get("score") is not None and (accuracy is None or abs(of_set["score"] - accuracy) > 1e-9)

@@ -14,7 +14,7 @@ from plotly.offline import get_plotlyjs
 from megarl.monitoring.alarm_rules import alarms, is_sft
 from megarl.monitoring.pass_at_k import Estimate
 from megarl.report.charts import charts
-from megarl.report.evaluations import evaluation_facts
+from megarl.report.eval_status import evaluation_facts
 from megarl.report.held_out import Result, add_intervals
 from megarl.report.runs import Run
 from megarl.report.samples import choose_samples
@@ -44,7 +44,8 @@ def _names(runs: list[Run]) -> list[str]:
     """Name the runs by their folders below the common parent folder."""
     folders = [run.folder.resolve() for run in runs]
     common = os.path.commonpath([folder.parent for folder in folders])
-    return [str(folder.relative_to(common)) for folder in folders]
+    steps = ["" if run.until is None else f" to step {run.until}" for run in runs]
+    return [f"{folder.relative_to(common)}{step}" for folder, step in zip(folders, steps, strict=True)]
 
 
 def _summary(run: Run, results: list[Result], name: str) -> dict[str, Any]:
@@ -54,7 +55,7 @@ def _summary(run: Run, results: list[Result], name: str) -> dict[str, Any]:
     attempts = read_attempts(run.folder)
     return {
         "name": name,
-        "evaluation": evaluation_facts(run) if run.is_evaluation else None,
+        "evaluation": evaluation_facts(run.folder) if run.is_evaluation else None,
         "recipe": "sft" if is_sft(run) else run.settings.get("recipe.name"),
         "model": run.settings.get("model.path"),
         "data": " and ".join(data) if isinstance(data, dict | list) else data,

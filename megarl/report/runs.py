@@ -4,25 +4,25 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator
+import shlex
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from megarl.config.load import read_yaml
 from megarl.config.overrides import NAME_HASH
-from megarl.report.sample_files import parse_row
+from megarl.models.storage.find_checkpoint import STEP, padded, step_of
 from megarl.run.metrics_file import METRICS, metric_lines
 from megarl.run.resume import HELD, held_by
 from megarl.runtime.files import read_json
 from megarl.runtime.records import config_file
 from megarl.runtime.secrets import public
 from megarl.runtime.versions import VERSION, satisfies
+from megarl.samples.reader import SampleFile, evaluation_file, read_samples, remark_on_lines, run_file, run_files
 from megarl.study.section import flatten
 from megarl.types import Metrics, UserError
 
 WHOLE_BYTES = 64_000_000  # sample files of one kind are read whole up to this size in all
-PROBLEMS = "problems.jsonl"  # of an evaluation
 PHASES = ("rollout", "scatter", "annotate", "update", "weight_sync", "evaluate", "checkpoint")
 
 
@@ -30,9 +30,16 @@ PHASES = ("rollout", "scatter", "annotate", "update", "weight_sync", "evaluate",
 class Run:
     folder: Path
     settings: dict[str, Any]  # section.key -> value, and versions.package -> version
-    rows: list[Metrics]  # one per step, in order; step 0 is the evaluation before training
+    rows: list[Metrics]  # one per step, in order; the first may be the evaluation before training
     remarks: list[str] = field(default_factory=list)  # what is left out of the run, and why
     is_evaluation: bool = False  # of `megarl eval`; it has no metrics
+    until: int | None = None  # the last step that counts, if the run stands for one of its checkpoints
+
+    def sample_files(self, kind: str) -> list[SampleFile]:
+        if self.is_evaluation:
+            return [evaluation_file(self.folder)] if kind == "eval" else []
+        last = math.inf if self.until is None else self.until
+        return [file for file in run_files(self.folder) if file.kind == kind and (file.step or 0) <= last]
 
     def measured(self, pattern: str) -> dict[str, re.Match[str]]:
         """Return the metrics, of any step, whose names match the pattern."""
@@ -41,14 +48,16 @@ class Run:
 
 
 def read_run(folder: Path) -> Run:
-    """Read a run or an evaluation. Raises UserError if the folder holds neither, or one that has finished nothing."""
+    """Read a run, a checkpoint or an evaluation. Raises UserError if the folder holds none, or nothing finished."""
+    if STEP.fullmatch(folder.name) and folder.parent.name == "checkpoints":
+        return _read_checkpoint(folder)
     if not folder.is_dir():
         raise UserError(f"{folder} is not a folder; expected a run folder (run.dir)")
     held = held_by(folder)
     if held == "study":
         raise UserError(f"{folder} holds {HELD[held]}, not a run; its runs are {folder}/*/seed_*")
     if held == "eval":
-        if not any(read_lines(folder / PROBLEMS, {"samples"}, [])):
+        if not any(read_samples(evaluation_file(folder))):
             raise UserError(f"{folder} holds an evaluation without a finished problem")
         return replace(read_so_far(folder), rows=[{"step": 0}], is_evaluation=True)
     run = read_so_far(folder)
@@ -58,31 +67,24 @@ def read_run(folder: Path) -> Run:
     return run
 
 
+def _read_checkpoint(checkpoint: Path) -> Run:
+    """Read the checkpoint's own evaluation, or else its run up to that step, if the run has evaluated it."""
+    folder, step = checkpoint.parents[1], step_of(checkpoint)
+    if (evaluation := padded(folder / "evaluations" / checkpoint.name)).is_dir():
+        return read_run(evaluation)
+    if not run_file(folder, "eval", step).path.is_file():
+        raise UserError(f"{checkpoint} is not evaluated; first run {shlex.join(['megarl', 'eval', str(checkpoint)])}")
+    run = read_run(folder)
+    return replace(run, rows=[row for row in run.rows if row["step"] <= step], until=step)
+
+
 def read_so_far(folder: Path) -> Run:
     """Read whatever a run has written, which may be nothing."""
     remarks: list[str] = []
     lines = metric_lines(folder)
-    _remark(folder / METRICS, [number for number, line in enumerate(lines, 1) if line.metrics is None], remarks)
+    remark_on_lines(folder / METRICS, [number for number, line in enumerate(lines, 1) if not line.metrics], remarks)
     rows = {line.metrics["step"]: _measured(line.metrics) for line in lines if line.metrics is not None}
     return Run(folder, _settings(folder, remarks), [rows[step] for step in sorted(rows)], remarks)
-
-
-def read_lines(file: Path, needed: set[str], remarks: list[str]) -> Iterator[dict[str, Any]]:
-    """Yield the objects of a .jsonl file that have all `needed` keys; add a remark on other lines, left by a crash."""
-    skipped = []
-    with file.open(encoding="utf-8", errors="replace") as lines:
-        for number, line in enumerate(lines, 1):
-            if (row := parse_row(line, needed)) is not None:
-                yield row
-            else:
-                skipped.append(number)
-    _remark(file, skipped, remarks)
-
-
-def _remark(file: Path, skipped: list[int], remarks: list[str]) -> None:
-    if skipped:
-        others = f", nor can {len(skipped) - 1} other lines" * (len(skipped) > 1)
-        remarks.append(f"{file}:{skipped[0]} can't be read{others}; unreadable lines are left out")
 
 
 def _measured(row: dict[str, Any]) -> Metrics:

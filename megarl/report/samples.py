@@ -5,23 +5,22 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 from itertools import groupby
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from megarl.data.prompts import stable_hash
 from megarl.plugins.images import images_of
-from megarl.report.evaluations import evaluated_samples
-from megarl.report.runs import PROBLEMS, WHOLE_BYTES, Run, read_lines
-from megarl.report.sample_files import Row, find_group, group_at, key_of
+from megarl.report.runs import WHOLE_BYTES, Run
+from megarl.report.sample_files import find_group, group_at, key_of
 from megarl.report.thumbnails import thumbnails
-from megarl.runtime.formats import migrate_ending
-from megarl.runtime.secrets import redacted
+from megarl.samples.reader import SampleFile, read_samples
+from megarl.samples.table import StoredGroup, StoredSample
 from megarl.types import Image
 
 BYTES = 32_000_000  # of sample files, half of it for held-out samples; the page has them compressed
-FIELDS = ("sample", "status", "reward", "finish_reason", "tokens", "weight_versions", "extracted", "response")
-OPTIONAL = ("reason", "by_token", "parts", "turns", "extra", "metrics", "unread", "ending", "penalised")
-NEEDED = {"prompt_id", "prompt", "answer", *FIELDS}
+FIELDS = (
+    *("sample", "status", "reward", "finish_reason", "tokens", "weight_versions", "extracted", "response"),
+    *("reason", "by_token", "parts", "turns", "extra", "metrics", "unread", "ending", "penalised"),
+)
 EVALUATIONS, PROMPTS = (
     12,
     200,
@@ -31,12 +30,12 @@ EVALUATIONS, PROMPTS = (
 class File(NamedTuple):
     run: int
     step: int
-    path: Path
+    stored: SampleFile
     size: int
 
 
-Chosen = tuple[File, Row]
-Group = tuple[File, list[Row], int]  # and its bytes
+Chosen = tuple[File, StoredSample]
+Group = tuple[File, StoredGroup, int]  # and its bytes
 
 
 def choose_samples(runs: list[Run]) -> dict[str, Any]:
@@ -52,23 +51,17 @@ def choose_samples(runs: list[Run]) -> dict[str, Any]:
     images: dict[tuple[bool, int, int], list[Image]] = {}  # by their order: held out first, and prompts at random
     rows, found = [], {kind: _choose(runs, kind) for kind in ("step", "eval")}
     chosen = [(kind, file, row) for kind, (of_kind, *_) in found.items() for file, row in of_kind]
-    found["evaluations"] = _choose_evaluated(runs)
-    chosen += [("eval", file, row) for file, row in found["evaluations"][0]]
     for kind, file, row in sorted(chosen, key=lambda one: (one[1].run, one[0] == "eval", one[1].step)):
-        own = [Image(**image) for image in row.get("images", ())]
-        prompt = prompts.setdefault((row["prompt_id"], row["prompt"], row["answer"], *own), len(prompts))
-        given = [said for turn in row.get("turns") or () for said in turn["given"]] + (row.get("unread") or [])
+        own = [Image(**image) for image in row.images or ()]
+        prompt = prompts.setdefault((row.row_id or row.prompt_id, row.prompt, row.answer, *own), len(prompts))
+        given = [said for turn in row.turns or () for said in turn["given"]] + (row.unread or [])
         if shown := [*own, *images_of(given)]:
-            images.setdefault((kind == "step", stable_hash(row["prompt_id"]), prompt), []).extend(shown)
-        if row.get("reason"):  # an earlier release may have stored a key there
-            row["reason"] = redacted(str(row["reason"]))
-        row["ending"] = migrate_ending(row)
-        logged = (row.get("extra") or {}).items()
-        row["extra"] = {name: redacted(value) if isinstance(value, str) else value for name, value in logged} or None
-        rows.append([file.run, kind, file.step, prompt, *(row[field] for field in FIELDS), *map(row.get, OPTIONAL)])
+            images.setdefault((kind == "step", stable_hash(row.prompt_id), prompt), []).extend(shown)
+        values = {name: getattr(row, name) for name in FIELDS} | ({"sample": "greedy"} if row.kind == "greedy" else {})
+        rows.append([file.run, kind, file.step, prompt, *values.values()])
     _, totals, estimates = zip(*found.values(), strict=True)
     counted = {"total": sum(totals), "is_estimate": any(estimates)}
-    columns = ["run", "kind", "step", "prompt", *FIELDS, *OPTIONAL]
+    columns = ["run", "kind", "step", "prompt", *FIELDS]
     listed = [(*prompt[:3], *map(vars, prompt[3:])) for prompt in prompts]
     small = thumbnails((image for key in sorted(images) for image in images[key]), runs[0].remarks) if images else {}
     return {"columns": columns, "prompts": listed, "rows": rows, **counted, "thumbnails": small}
@@ -77,17 +70,16 @@ def choose_samples(runs: list[Run]) -> dict[str, Any]:
 def _choose(runs: list[Run], kind: str) -> tuple[list[Chosen], int, bool]:
     """Return about BYTES / 2 of the runs' samples of this kind, the number of all, and whether that is an estimate."""
     files = [
-        File(number, int(path.stem.removeprefix(f"{kind}_")), path, path.stat().st_size)
+        File(number, stored.step or 0, stored, stored.path.stat().st_size)
         for number, run in enumerate(runs)
-        for path in sorted((run.folder / "samples").glob(f"{kind}_[0-9]*.jsonl"))
-        if path.stem.removeprefix(f"{kind}_").isdecimal()
+        for stored in run.sample_files("train" if kind == "step" else kind)
     ]
     size, chosen, total, read = sum(file.size for file in files), list[Chosen](), 0, 0
     if size <= WHOLE_BYTES:
         for file in files:
-            for row in read_lines(file.path, NEEDED, runs[file.run].remarks):
+            for row in read_samples(file.stored, runs[file.run].remarks):
                 total += 1
-                if stable_hash(row["prompt_id"], file.step if kind == "step" else kind) / 2**63 < BYTES / 2 / size:
+                if stable_hash(row.prompt_id, file.step if kind == "step" else kind) / 2**63 < BYTES / 2 / size:
                     chosen.append((file, row))
         return chosen, total, False
     for groups in (_of_steps if kind == "step" else _of_evaluations)(files):
@@ -95,19 +87,6 @@ def _choose(runs: list[Run], kind: str) -> tuple[list[Chosen], int, bool]:
         if (read := read + sum(length for *_, length in groups)) >= BYTES / 2:
             break
     return chosen, round(len(chosen) * size / max(read, 1)), True
-
-
-def _choose_evaluated(runs: list[Run]) -> tuple[list[Chosen], int, bool]:
-    """Do as `_choose` for the folders of `megarl eval`."""
-    paths = {number: run.folder / PROBLEMS for number, run in enumerate(runs) if run.is_evaluation}
-    files = [File(number, 0, path, path.stat().st_size) for number, path in paths.items()]
-    size, chosen, total = sum(file.size for file in files), list[Chosen](), 0
-    for file in files:
-        for row in evaluated_samples(runs[file.run]):
-            total += 1
-            if stable_hash(row["prompt_id"], "eval") / 2**63 < BYTES / 2 / size:
-                chosen.append((file, row))
-    return chosen, total, False
 
 
 def _of_steps(files: list[File]) -> Iterator[list[Group]]:
@@ -119,7 +98,7 @@ def _of_steps(files: list[File]) -> Iterator[list[Group]]:
         for offsets in steps.values():
             groups = []
             for file, start in [*offsets.items()]:
-                rows, offsets[file] = group_at(file.path, start, NEEDED)
+                rows, offsets[file] = group_at(file.stored, start)
                 groups.append((file, rows, offsets[file] - start))
                 if not rows:
                     del offsets[file]
@@ -132,7 +111,7 @@ def _of_evaluations(files: list[File]) -> Iterator[list[Group]]:
     for _, group in groupby(files, key=lambda file: file.run):
         own = [*group]
         first = next((file for file in own if file.size), own[0])
-        keys = dict.fromkeys(map(key_of, read_lines(first.path, NEEDED, [])))
+        keys = dict.fromkeys(map(key_of, read_samples(first.stored)))
         spread = sorted({round(i * (len(own) - 1) / (EVALUATIONS - 1)) for i in range(EVALUATIONS)})
         orders.append(({key: place for place, key in enumerate(keys)}, [own[i] for i in spread]))
     for key in sorted({key for order, _ in orders for key in order}, key=lambda key: stable_hash(*key))[:PROMPTS]:
@@ -140,6 +119,6 @@ def _of_evaluations(files: list[File]) -> Iterator[list[Group]]:
 
 
 def _find(file: File, order: dict[tuple[str, str], int], key: tuple[str, str]) -> Group:
-    start = find_group(file.path, NEEDED, lambda row: order.get(key_of(row), -1) < order[key])
-    rows, end = group_at(file.path, start, NEEDED)
+    start = find_group(file.stored, lambda row: order.get(key_of(row), -1) < order[key])
+    rows, end = group_at(file.stored, start)
     return file, [row for row in rows if key_of(row) == key], end - start

@@ -19,6 +19,7 @@ from megarl.report.eval_status import read_eval_status
 from megarl.report.held_out import add_intervals
 from megarl.report.runs import Run, read_so_far
 from megarl.run.attempts import Restart, last_attempt, read_attempts
+from megarl.run.metrics_file import trained_steps
 from megarl.run.resume import HELD, held_by
 from megarl.run.saved_code import code_changes
 from megarl.runtime.files import holder
@@ -95,7 +96,7 @@ def _of_run(folder: Path, command: str, state: str) -> Status:
     run = read_so_far(folder)
     if not isinstance(planned := run.settings.get("run.steps"), int):
         raise UserError(f"{config_file(folder)} is damaged, or not a run's: run.steps can't be read from it")
-    steps = [row for row in run.rows if row["step"] > 0]
+    steps = trained_steps(run.rows)
     step = int(steps[-1]["step"]) if steps else 0
     checkpoint = next(reversed(complete_checkpoints(folder / "checkpoints")), None)
     saved = step_of(checkpoint) if checkpoint else 0
@@ -157,7 +158,11 @@ def _alarms(run: Run) -> list[str]:
 
 
 def _evaluation(row: Metrics) -> Metrics:
-    results = {name.removeprefix("eval/"): row[name] for name in row if name.startswith(("eval/avg@", "eval/pass@"))}
+    results = {
+        name.removeprefix("eval/"): row[name]
+        for name in row
+        if name.startswith(("eval/avg@", "eval/pass@", "eval/maj@"))
+    }
     accuracy = next((name for name in row if name.startswith("eval/avg@")), "")
     results |= {label: row[name] for name, label in shown_scores(row, "eval/score", accuracy).items()}
     if "eval/trained_prompts" in row:

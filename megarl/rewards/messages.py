@@ -27,6 +27,7 @@ class Loaded:
     batched: bool = False
     call: str = ""  # how a function of the user's is called
     is_warning: bool = False  # the user may expect another call
+    takes_tokens: bool = False  # it has the parameter completion_ids
 
 
 @dataclass(frozen=True)

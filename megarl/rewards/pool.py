@@ -23,10 +23,11 @@ from megarl.rewards.group import Group
 from megarl.rewards.messages import Load, Loaded
 from megarl.rewards.process import NoVerdict, SharedBatch, Workers
 from megarl.rewards.scoring import Batch, Completion, Limits, Score, Settings, prompt_of
+from megarl.rewards.votes import set_votes
 from megarl.runtime.harmful import Harmful
 from megarl.runtime.log import CORRECTED
 from megarl.runtime.terminal import harmful, warn_once
-from megarl.types import Prompt, RewardStatus, UserError
+from megarl.types import Prompt, RewardStatus, SampleGroup, UserError
 from megarl.workers.background import Background
 from megarl.workers.parcels import Shared
 from megarl.workers.process import Node
@@ -177,6 +178,18 @@ class RewardPool:
     def skip(self, group: Group, index: int) -> None:
         """Tell batched rewards not to wait for the group's response `index`, whose verdict comes from elsewhere."""
         self._background_loop().loop.call_soon_threadsafe(group.add, index, None)
+
+    def count_votes(self, groups: Sequence[SampleGroup]) -> Future[None]:
+        """Start setting `vote` in the groups of an evaluation, if the math reward decides what is correct."""
+
+        async def count_all() -> None:
+            if self.correct_at is not None and (self._correct_term or self._name) == "math":
+                await asyncio.gather(*(set_votes(group.samples, self._are_equal) for group in groups))
+
+        return self._background_loop().start(count_all())
+
+    async def _are_equal(self, answer: str, other: str) -> bool:
+        return bool((await self._compare_answer("math", answer, other)).score)
 
     def reference(self, prompt: Prompt) -> str:
         """Return the `reference` text that `grade` needs for this problem: its ground truth, as the reward reads it."""

@@ -20,7 +20,7 @@ from megarl.rewards.process import NoVerdict
 from megarl.rewards.unscored import score_unscored
 from megarl.rollout.engines.messages import NO_STEP, Request, Response, Sampling
 from megarl.rollout.engines.pool import RolloutPool
-from megarl.rollout.grading import Grading
+from megarl.rollout.grading import Grading, reward_input
 from megarl.rollout.task import Task
 from megarl.run.stopping import got_sigterm
 from megarl.runtime.batcher import Batcher
@@ -83,6 +83,10 @@ class TaskDraw:
             )
             for place, (text, verdict) in enumerate(graded)
         ]
+        for place, sample in enumerate(samples):
+            if sample.episode and responses[place].failure is None:
+                inputs = reward_input(self.task.reader, self.prompts[place // n], responses[place])
+                sample.episode = sample.episode | {"reward_input": inputs}
         groups = [
             SampleGroup(prompt, samples[i * n : (i + 1) * n], has_correctness=reward.correct_at is not None)
             for i, prompt in enumerate(self.prompts)

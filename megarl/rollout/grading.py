@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import numpy as np
 
@@ -115,6 +116,24 @@ class Grading:
             verdict.set_result(Verdict(status, None, "the problem has no ground truth"))
         self._rewards.skip(group, place)
         return verdict
+
+
+def reward_input(reader: Reader, prompt: Prompt, response: Response) -> dict[str, Any]:
+    """Return what regrading needs of an episode beside its stored turns: the graded text, the environment's score, and
+    the messages if they don't follow from the turns."""
+    episode, is_empty = response.episode or {}, reader.is_empty(response.token_ids[response.last_turn])
+    inputs: dict[str, Any] = {"text": "" if is_empty else _judged(reader, response, prompt.token_ids)}
+    if response.score is not None:
+        inputs["environment_score"] = float(response.score)
+    if (messages := [*(response.messages or ())]) != plain_transcript(episode["turns"], episode.get("unread", [])):
+        inputs["messages"] = messages
+    return inputs
+
+
+def plain_transcript(turns: Sequence[dict[str, Any]], unread: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the messages that follow an episode's prompt, if its agent has never sent one again."""
+    later = (message for turn in turns[1:] for message in (*turn["given"], turn["message"]))
+    return [turns[0]["message"], *later, *unread] if turns else []
 
 
 def _call_each(calls: list[Callable[[], None]]) -> None:

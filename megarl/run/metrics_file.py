@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from megarl.runtime.formats import migrate_first_step
 from megarl.types import Metrics
 
 METRICS = "metrics.jsonl"
@@ -20,12 +22,22 @@ def metric_lines(run: Path) -> list[Line]:
     """Return every line of the run's file; none if there is no file yet."""
     file = run / METRICS
     text = file.read_text(encoding="utf-8", errors="replace") if file.is_file() else ""
-    return [Line(line, _parse(line)) for line in text.removesuffix("\n").split("\n")] if text else []
+    lines = [Line(line, _parse(line)) for line in text.removesuffix("\n").split("\n")] if text else []
+    if lines and lines[0].metrics:
+        lines[0] = Line(lines[0].text, migrate_first_step(run, lines[0].metrics))
+    return lines
 
 
 def read_metrics(run: Path) -> list[Metrics]:
     """Return the metrics of every recorded step, in the file's order."""
     return [line.metrics for line in metric_lines(run) if line.metrics is not None]
+
+
+def trained_steps(rows: Sequence[Metrics]) -> list[Metrics]:
+    """Return a run's rows without the evaluation before training, which has the step that the run starts from."""
+    first = rows[0] if rows else {}
+    only_evaluates = "time/step" not in first and ("eval/prompts" in first or "validation/loss" in first)
+    return [*rows[1:]] if only_evaluates or first.get("step") == 0 else [*rows]
 
 
 def _parse(line: str) -> Metrics | None:

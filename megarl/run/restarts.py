@@ -8,7 +8,7 @@ from pathlib import Path
 
 from megarl.models.storage.find_checkpoint import complete_checkpoints, step_of
 from megarl.run.attempts import LAUNCHER, last_attempt, log_end, note_failure
-from megarl.run.metrics_file import read_metrics
+from megarl.run.metrics_file import read_metrics, trained_steps
 from megarl.run.stopping import TERMINATED, TIME_IS_UP, ask_slurm, job_end, stop_files, write_seconds
 from megarl.runtime.distributed.outcomes import Claim, Outcome
 from megarl.runtime.distributed.rendezvous import LOST_SECONDS
@@ -72,7 +72,7 @@ class Restarts:
         with suppress(OSError, StorageError):
             if folder := self.run_folder:
                 saved = max(map(step_of, complete_checkpoints(folder / "checkpoints")), default=0)
-                rows = read_metrics(folder)
+                rows = trained_steps(read_metrics(folder))
                 done = max((int(row["step"]) for row in rows), default=0)
                 seconds = max((row.get("time/step", 0.0) for row in rows[-RECENT_STEPS:]), default=0.0)
                 seconds += PASSES * (write_seconds(folder / "checkpoints") or 0.0)

@@ -36,10 +36,9 @@ def percentages(results: Results) -> Percentages:
 def _by_grader(run: Run) -> Accuracies:
     """A run whose responses are gone still has the verdicts of its own grader."""
     answers = run.record.answers
-    own = {
-        step: {name: fmean(of.correct) / of.samples for name, of in answers[step].items()} for step in (0, max(answers))
-    }
-    return {run.row.config.reward.name: own} | (run.record.by_grader or accuracies(run.row, max(answers)))
+    ends = min(answers), max(answers)
+    own = {step: {name: fmean(of.correct) / of.samples for name, of in answers[step].items()} for step in ends}
+    return {run.row.config.reward.name: own} | (run.record.by_grader or accuracies(run.row, *ends))
 
 
 def beside_paper(results: Results, numbers: Percentages) -> str:

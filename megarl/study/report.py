@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from rich.table import Table
+from rich.text import Text
 
 from megarl.plugins.loader import gives_scores
 from megarl.runtime.files import write_whole
@@ -40,11 +42,26 @@ def write_report(results: Results) -> Path:
     numbers = _numbers(results, found, judgements) | ({"beside_the_paper": table} if table else {})
     write_whole(folder / "results.json", json.dumps(numbers, indent=1) + "\n")
     plots = write_plots(results, folder / "plots")
-    parts = [_head(results), beside_paper(results, table), _table(results, found), _claims(judgements)]
+    recipes = {row.recipe for row in results.study.rows}
+    tested = [judgement for judgement in judgements if {judgement.claim.left, judgement.claim.right} <= recipes]
+    parts = [_head(results), beside_paper(results, table), _table(results, found), _claims(tested)]
     parts += [_search(results), _pictures(plots, folder), method(results)]
     report = folder / "report.md"
     write_whole(report, "\n\n".join(filter(None, parts)) + "\n")
     return report
+
+
+def main_results(results: Results) -> Table:
+    """Return the first columns of the report's table, for the terminal."""
+    first, k = next(iter(results.runs)), results.k
+    table = Table()
+    for heading in ("recipe", "seeds", f"avg@{k} [95%]", f"more than {first} [95%]"):
+        table.add_column(Text(heading))
+    intervals = {recipe: _intervals(results, recipe, first) for recipe in results.runs}
+    for recipe in sorted(intervals, key=lambda name: -intervals[name]["avg"].mean):
+        lead = _cell(intervals[recipe].get("avg_more_than_first"), lambda value: value.shown("{:+.3f}"))
+        table.add_row(Text(recipe), str(len(results.runs[recipe])), Text(_bounds(intervals[recipe]["avg"])), Text(lead))
+    return table
 
 
 def _intervals(results: Results, recipe: str, first: str) -> dict[str, Interval]:
@@ -97,7 +114,7 @@ def _head(results: Results) -> str:
     ]
     if results.unfinished:
         names = ", ".join(row.name for row in results.unfinished)
-        lines.append(f"**Incomplete:** {len(results.unfinished)} of {len(study.rows)} rows have not finished: {names}.")
+        lines.append(f"**Incomplete:** {len(results.unfinished)} of {len(study.rows)} runs have not finished: {names}.")
     if stopped := results.stopped:
         names = ", ".join(f"{name} at step {step}" for name, step in stopped.items())
         lines.append(f"**Stopped by a callback,** and counted with their last results: {names}.")
@@ -147,6 +164,8 @@ def _cell(value: Interval | None, form: Any) -> str:
 
 
 def _claims(judgements: list[Judgement]) -> str:
+    if not judgements:
+        return ""
     count = tally(judgements)
     undecided, tested = count["can't tell"], sum(judgement.p is not None for judgement in judgements)
     reasons = {one.claim.quantity: one.reason for one in judgements if one.reason}

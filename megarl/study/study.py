@@ -24,7 +24,7 @@ def study(path: str, scale: str | None, overrides: list[str], report_only: bool,
     """Run a study, then report. Raises UserError before anything runs, RowsFailed after the report if rows failed."""
     if importlib.util.find_spec("matplotlib") is None:
         raise UserError("the plots of a study need matplotlib; pip install matplotlib")
-    from megarl.study.report import check_report, write_report
+    from megarl.study.report import check_report, main_results, write_report
 
     chosen = load_study(path, scale, overrides)
     check_report(chosen.folder)
@@ -37,7 +37,10 @@ def study(path: str, scale: str | None, overrides: list[str], report_only: bool,
         store(row, regrade=bool(chosen.published))
     chosen = with_rates(chosen)
     if report_only or finished_rows(chosen):
-        print(f"report: {write_report(read_results(chosen))}")
+        results = read_results(chosen)
+        report = write_report(results)
+        PlainConsole(soft_wrap=True).print(main_results(results))
+        print(f"report: {report}")
     if failures:
-        again = "run the same command again to retry: finished rows are skipped"
-        raise RowsFailed("\n".join([*failures, f"{len(failures)} of {len(chosen.all_rows)} rows failed; {again}"]))
+        again = "run the same command again to retry: finished runs are skipped"
+        raise RowsFailed("\n".join([*failures, f"{len(failures)} of {len(chosen.all_rows)} runs failed; {again}"]))

@@ -10,6 +10,7 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 from pictures import png, with_patches
+from stored_evaluations import evaluated
 
 from megarl.commands import prepare_data
 from megarl.config import load_config
@@ -278,7 +279,6 @@ def test_without_a_config_passages_tell_rows_apart(tmp_path):
 @pytest.mark.parametrize("name", ["source.jsonl", "mine"])
 def test_rows_that_share_a_question_have_their_own_pass_rates(tmp_path, prepare, name):
     row_of, sections = LAYOUTS["passage"]
-    evaluated = [{"id": f"{name}:{n + 1}", "problem": "How much?", "answer": "1", "correct": n} for n in range(3)]
-    write(tmp_path / "problems.jsonl", [row | {"samples": [0, 0]} for row in evaluated])
+    evaluated(tmp_path, [(f"{name}:{n + 1}", "How much?", ["correct"] * n + ["wrong"] * (2 - n)) for n in range(3)])
     prepare([*map(row_of, range(3))], sections, "--evaluation", tmp_path)
     assert [row["id"] for row in rows_in(tmp_path / "new/out.jsonl")] == ["source.jsonl:2"]

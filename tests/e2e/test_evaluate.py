@@ -12,12 +12,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from stored_evaluations import stored
 
 from megarl.config import load_config
 from megarl.data import arithmetic
 from megarl.data.prompts import load_prompts
-from megarl.evaluate import _with_room, results
+from megarl.evaluate import _with_room
 from megarl.models.storage.find_model import find_model
+from megarl.monitoring.eval_results import results
 from megarl.preflight import check_run_folder
 from megarl.run.eval_store import EvaluationFolder, check_continues
 from megarl.runtime.files import fingerprint
@@ -79,7 +81,7 @@ def resumed(evaluation):
     shutil.copytree(folder / "run", folder / "resumed")
     (folder / "resumed/eval.json").unlink()
     lines = (folder / "run/problems.jsonl").read_text().splitlines(keepends=True)
-    (folder / "resumed/problems.jsonl").write_text("".join(lines[:9]) + lines[9][:50])
+    (folder / "resumed/problems.jsonl").write_text("".join(lines[: 9 * N + 1]) + lines[9 * N + 1][:50])
     return evaluate(folder, folder / "resumed", **{"model.path": folder / "trained"})
 
 
@@ -102,7 +104,7 @@ def opened(config, prompts=None, model=MODEL):
     """How many problems are taken over."""
     with EvaluationFolder(config) as folder:
         folder.open(prompts_of(config) if prompts is None else prompts, model)
-        return len(folder.rows)
+        return len(folder.groups)
 
 
 def refusal(config, *arguments, **options):
@@ -119,27 +121,27 @@ def refusal(config, *arguments, **options):
     return str(caught.value)
 
 
-def cut(folder, lines):
+def cut(folder, problems):
     path = folder / "problems.jsonl"
-    path.write_bytes(b"".join(path.read_bytes().splitlines(keepends=True)[:lines]))
+    path.write_bytes(b"".join(path.read_bytes().splitlines(keepends=True)[: problems * N]))
     return path
 
 
-def rows_of(folder):
-    return [json.loads(line) for line in (folder / "problems.jsonl").read_text().splitlines()]
+def problems_of(folder):
+    rows = [json.loads(line) for line in (folder / "problems.jsonl").read_text().splitlines()]
+    return [rows[start : start + N] for start in range(0, len(rows), N)]
 
 
 def test_every_problem_is_written_with_its_samples(evaluation):
-    rows = rows_of(evaluation[0] / "run")
-    assert [row["set"] for row in rows] == ["math500"] * 4 + ["arithmetic"] * 10
-    assert [(row["id"], row["problem"], row["answer"]) for row in rows[:4]] == [
-        (f"math500:{i}", *sum_) for i, sum_ in enumerate(SUMS, 1)
+    problems = problems_of(evaluation[0] / "run")
+    assert [rows[0]["set"] for rows in problems] == ["math500"] * 4 + ["arithmetic"] * 10
+    assert [(row["prompt_id"], row["row_id"], row["prompt"], row["answer"]) for row, *_ in problems[:4]] == [
+        (f"math500:{i}", f"sums.jsonl:{i}", *sum_) for i, sum_ in enumerate(SUMS, 1)
     ]
-    for row in rows:
-        assert [sample["index"] for sample in row["samples"]] == list(range(N))
-        assert row["correct"] == sum(sample["status"] == "correct" for sample in row["samples"])
-        assert all(0 < sample["tokens"] <= 24 for sample in row["samples"])
-    assert 0 < sum(row["correct"] for row in rows) < 14 * N
+    for rows in problems:
+        assert [row["sample"] for row in rows] == list(range(N))
+        assert all(0 < row["tokens"] <= 24 and row["reward"] == (row["status"] == "correct") for row in rows)
+    assert 0 < sum(row["reward"] for rows in problems for row in rows) < 14 * N
 
 
 def test_the_numbers_are_those_of_the_samples(evaluation):
@@ -147,9 +149,9 @@ def test_the_numbers_are_those_of_the_samples(evaluation):
     report = json.loads((folder / "run/eval.json").read_text())
     for name in ("math500", "arithmetic"):
         right = [
-            [sample["status"] == "correct" for sample in row["samples"]]
-            for row in rows_of(folder / "run")
-            if row["set"] == name
+            [row["status"] == "correct" for row in rows]
+            for rows in problems_of(folder / "run")
+            if rows[0]["set"] == name
         ]
         numbers = report["sets"][name]
         assert numbers["problems"] == len(right)
@@ -161,7 +163,15 @@ def test_the_numbers_are_those_of_the_samples(evaluation):
             assert 0 <= interval[0] <= numbers[f"avg@{N}"]["value"] <= interval[1] <= 1
     values = [report["sets"][name][f"avg@{N}"]["value"] for name in ("math500", "arithmetic", "mean")]
     assert values[2] == pytest.approx((values[0] + values[1]) / 2)
-    for text in ("math500 (4)", "arithmetic (10)", "mean (14)", f"avg@{N}", f"pass@{N}", f"{values[2]:.3f}"):
+    for text in (
+        "math500 (4)",
+        "arithmetic (10)",
+        "mean (14)",
+        f"avg@{N}",
+        f"pass@{N}",
+        f"maj@{N}",
+        f"{values[2]:.3f}",
+    ):
         assert text in printed
 
 
@@ -258,7 +268,7 @@ def test_other_problems_under_the_same_name_are_noticed(evaluation):
     )
     assert done.returncode == 2
     assert (
-        "problems.jsonl:2 is problem math500:2, but data.eval has math500:2 there, or another text or answer"
+        "problems.jsonl:5 is problem math500:2, but data.eval has math500:2 there, or another text or answer"
         in done.stderr
     )
 
@@ -267,7 +277,7 @@ def test_other_problems_under_the_same_name_are_noticed(evaluation):
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (lambda prompts: prompts[:2] + prompts[4:], "problems.jsonl:3 is problem math500:3, but data.eval has arithm"),
+        (lambda prompts: prompts[:2] + prompts[4:], "problems.jsonl:9 is problem math500:3, but data.eval has arithm"),
         (lambda prompts: prompts[:5], "data.eval/arithmetic='1 problems, sha256 "),
         (lambda prompts: prompts + prompts[-1:], "data.eval/arithmetic='11 problems, sha256 "),
         (lambda prompts: prompts[::-1], "problems.jsonl:1 is problem math500:1, but data.eval has arithmetic/9 there"),
@@ -286,20 +296,17 @@ DAMAGED = "is damaged ("
 @pytest.mark.parametrize(
     ("line", "words"),
     [
-        (b"", DAMAGED + "Invalid JSON"),
-        (b'{"set": "math500", "id"', DAMAGED + "Invalid JSON"),
-        (b"\xff\xfe", DAMAGED + "Invalid JSON"),
-        (b"\0" * 50, DAMAGED + "Invalid JSON"),
-        (b"[" * 100_000, DAMAGED + "Invalid JSON"),
+        (b"", DAMAGED),
+        (b'{"set": "math500", "prompt_id"', DAMAGED),
+        (b"\xff\xfe", DAMAGED),
+        (b"\0" * 50, DAMAGED),
+        (b"[" * 100_000, DAMAGED),
         (b"[]", DAMAGED),
-        (b"{}", DAMAGED + "set: Field required)"),
-        ({"id": 7}, DAMAGED + "id: Input should be a valid string)"),
-        ({"correct": "1"}, DAMAGED + "correct: Input should be a valid integer)"),
-        ({"samples": None}, DAMAGED + "samples: Input should be a valid array)"),
-        ({"samples": []}, DAMAGED + "0 samples, 0 of them correct)"),
-        ({"correct": 99}, DAMAGED + "4 samples,"),
-        ({"more": 1}, DAMAGED + "more: Extra inputs are not permitted)"),
-        ({"answer": "other"}, "is problem arithmetic/2, but data.eval has arithmetic/2 there, or another text or"),
+        (b"{}", DAMAGED + "not a sample"),
+        ({"prompt_id": 7}, DAMAGED + "Expected `str`, got `int`"),
+        ({"status": "right"}, DAMAGED + "Invalid enum value 'right'"),
+        ({"sample": 0}, DAMAGED + "sample 0 in place of 2)"),
+        ({"answer": "other"}, "is problem math500:2, but data.eval has math500:2 there, or another text or"),
     ],
 )
 def test_a_damaged_row_is_refused_by_file_and_line(evaluation, copied, line, words):
@@ -406,13 +413,12 @@ def test_other_packages_show_a_finished_evaluation_but_do_not_go_on_with_one(eva
 def test_a_batch_replaces_what_a_crash_left_and_a_full_disk_loses_nothing(evaluation, copied):
     config = config_of(evaluation, copied)
     whole = (copied / "problems.jsonl").read_bytes()
-    rows = rows_of(copied)
     groups = [
         SampleGroup(
             prompt,
             [
                 Sample(
-                    saved["index"],
+                    saved["sample"],
                     np.zeros(saved["tokens"], np.int32),
                     np.zeros(saved["tokens"], np.float32),
                     saved["response"],
@@ -420,11 +426,12 @@ def test_a_batch_replaces_what_a_crash_left_and_a_full_disk_loses_nothing(evalua
                     np.zeros(saved["tokens"], np.int32),
                     RewardStatus(saved["status"]),
                     saved["extracted"],
+                    vote=saved.get("vote"),
                 )
-                for saved in row["samples"]
+                for saved in rows
             ],
         )
-        for prompt, row in zip(prompts_of(config), rows, strict=True)
+        for prompt, rows in zip(prompts_of(config), problems_of(copied), strict=True)
     ]
     path = cut(copied, 9)
     with EvaluationFolder(config) as folder:
@@ -436,19 +443,24 @@ def test_a_batch_replaces_what_a_crash_left_and_a_full_disk_loses_nothing(evalua
                 folder.append(groups[8:12])
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, unlimited)
-    assert whole.startswith(b"".join(path.read_bytes().splitlines(keepends=True)[:8]))
+    assert whole.startswith(b"".join(path.read_bytes().splitlines(keepends=True)[: 8 * N]))
     with EvaluationFolder(config) as folder:
         folder.open(prompts_of(config), MODEL)
-        assert len(folder.rows) == 8
+        assert len(folder.groups) == 8
         folder.append(groups[8:12])
         folder.append(groups[12:])
     assert path.read_bytes() == whole
 
 
-def test_an_evaluation_of_an_earlier_release_goes_on_with_a_warning(evaluation, copied, capsys):
+def test_an_evaluation_of_an_earlier_release_goes_on_with_todays_verdicts(evaluation, copied):
+    whole = (copied / "problems.jsonl").read_text()
     (copied / "versions.json").write_text(json.dumps(package_versions() | {"megarl": "0.1.0"}))
-    cut(copied, 8)
-    assert opened(config_of(evaluation, copied)) == 8 and "another megarl (0.1.0)" in capsys.readouterr().err
+    (copied / "eval.json").unlink()
+    path = cut(copied, 8)
+    path.write_text(misgraded := path.read_text().replace('"correct", "reward": 1.0', '"wrong", "reward": 0.0', 3))
+    done = run("megarl.cli", "eval", "configs/quickstart.yaml", *settings(evaluation[0], copied))
+    assert "another megarl (0.1.0) began" in done.stderr and "3 verdicts changed" in done.stderr
+    assert path.read_text() == whole and (copied / "history/001/problems.jsonl").read_text() == misgraded
 
 
 def test_a_folder_that_cannot_be_written_is_refused_in_one_line(evaluation):
@@ -469,11 +481,9 @@ def test_training_into_the_folder_of_an_evaluation_is_refused(evaluation):
 
 
 def test_samples_without_a_verdict_are_counted_beside_the_numbers():
-    rows = [
-        {"set": "s", "correct": 1, "samples": [{"status": status, "tokens": 3} for status in statuses]}
-        for statuses in (("correct", "timeout"), ("correct", "wrong"))
-    ]
-    estimates, details = results(rows, 2)["s"]
+    verdicts = (("correct", "timeout"), ("correct", "wrong"))
+    groups = [[stored("1", "?", i, status) for i, status in enumerate(statuses)] for statuses in verdicts]
+    estimates, details = results(groups)["test"]
     assert estimates["avg@2"].value == 0.5
     assert (details["timeout"], details["error"], details["wrong"]) == (1, 0, 1)
 
@@ -510,4 +520,4 @@ def test_an_evaluation_needs_room_for_its_own_responses_alone(evaluation, tmp_pa
     """The model has 128 positions; rollout.max_response_tokens would not fit."""
     changes = {"rollout.max_response_tokens": 9999, "eval.max_response_tokens": 24, "data.eval_limit": 2}
     evaluate(evaluation[0], tmp_path / "run", **changes | {"learner.micro_batch_tokens": 20000})
-    assert all(sample["tokens"] <= 24 for row in rows_of(tmp_path / "run") for sample in row["samples"])
+    assert all(row["tokens"] <= 24 for rows in problems_of(tmp_path / "run") for row in rows)

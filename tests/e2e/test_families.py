@@ -67,6 +67,6 @@ def test_engine_and_learner_agree_after_updates_and_the_checkpoint_serves(name, 
         _, report = AutoModelForCausalLM.from_pretrained(run / "hf", output_loading_info=True)
         assert not any(report.values()), report
     assert "converting" in megarl("eval", *given, f"run.dir={evaluation}", f"model.path={run}")
-    assert len(rows_of(evaluation / "problems.jsonl")) == 8
+    assert len({row["prompt_id"] for row in rows_of(evaluation / "problems.jsonl")}) == 8
     convert("to-hf", run, tmp_path / "out", None, mesh)
     assert_same_folders(tmp_path / "out", run / "hf")

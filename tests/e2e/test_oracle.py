@@ -263,7 +263,7 @@ def test_the_oracle_accepts_a_right_run(run_of, name):
 def test_the_oracle_derives_which_failures_are_scored_and_how(run_of):
     rows = rows_of((run := run_of("failing_reward")) / "samples/step_000001.jsonl")
     every_row = [row for file in run.glob("samples/step_*") for row in rows_of(file) if row["status"] == "error"]
-    assert {(row.get("penalised"), row["reward"]) for row in every_row} >= {(True, -2), (True, -1), (None, 0)}
+    assert {(row.get("penalised"), row["reward"]) for row in every_row} >= {(True, -2), (True, -1), (None, None)}
     assert any(row["reward/penalised"] for row in rows_of(run_of("crashes") / "metrics.jsonl"))
     groups = [rows[i : i + 2] for i in range(0, len(rows), 2)]
     check_failures(groups, {})

@@ -131,7 +131,7 @@ def has_all_it_asked_for(run):
     config, asked, trains = run.config, run.config.run, run.command == "train"
     rows = {row["step"]: row for row in metrics_of(run.folder)}
     is_evaluated = config.data.eval if trains else config.data.validation
-    evaluated = {0, asked.steps} | run.due(asked.evaluate_every) if is_evaluated else set()
+    evaluated = {run.start, asked.steps} | run.due(asked.evaluate_every) if is_evaluated else set()
     if [row["step"] for row in metrics_of(run.folder)] != sorted({*run.steps} | evaluated):
         yield f"metrics.jsonl has the steps {[*rows]}"
         return
@@ -143,7 +143,10 @@ def has_all_it_asked_for(run):
         *(f"eval/task/{one}/score" for one in config.tasks),
     ]
     names = [*(names if trains else ["validation/loss"]), *({asked.keep_best} - {None, "auto"})]
-    yield from (f"step {step} lacks {name}" for step in sorted(evaluated) for name in names if name not in rows[step])
+    for step in sorted(evaluated):
+        has_failed_set = any(name.endswith("/undecided") and share == 1 for name, share in rows[step].items())
+        expected = [name for name in names if not (has_failed_set and name.endswith("/score"))]
+        yield from (f"step {step} lacks {name}" for name in expected if name not in rows[step])
     if trains and (asked.track_kl or config.recipe.kl_coef):
         unmeasured = [step for step in run.steps if must_have_kl(rows[step]) and "policy/kl_k3" not in rows[step]]
         yield from (f"step {step} lacks policy/kl_k3" for step in unmeasured)

@@ -301,7 +301,7 @@ def test_an_evaluation_goes_on_across_its_time_limit(cluster, tmp_path):
     cluster.signal_limit(job)
     done = len((run / "problems.jsonl").read_text().splitlines())
     cluster.finish(job)
-    assert "start 2," in cluster.log(job) and 0 < done < 128
+    assert "start 2," in cluster.log(job) and 0 < done < 128 * 200
     assert json.loads((run / "eval.json").read_text())["sets"]["arithmetic"]["problems"] == 128
 
 

@@ -51,7 +51,7 @@ def test_eval_of_a_bf16_run_or_its_adapter_samples_as_the_run_did(qwen2, tmp_pat
         done = megarl("eval", run / "config.yaml", tmp_path / name, f"model.path={model}")
         assert done.returncode == 0, done.stderr
         rows = rows_of(tmp_path / name / "problems.jsonl")
-        assert [sample["response"] for row in rows for sample in row["samples"]] == trained
+        assert [row["response"] for row in rows] == trained
         assert "model.path (adapter)/adapter_model.safetensors" in json.loads(
             (tmp_path / name / "inputs.json").read_text()
         )

@@ -337,7 +337,7 @@ def test_a_run_from_an_adapter_names_its_reference_and_resumes_converts_and_eval
     assert distance(tmp_path / "converted", run / "hf") < 1e-6 < distance(run / "hf", qwen2, initial)
     assert (tmp_path / "converted/README.md").read_text() == (run / "hf/README.md").read_text()
     train(run / "config.yaml", tmp_path / "eval", f"model.path={run / 'adapter'}", command="eval")
-    responses = [row["samples"][0]["response"] for row in rows_of(tmp_path / "eval/problems.jsonl")]
+    responses = [row["response"] for row in rows_of(tmp_path / "eval/problems.jsonl") if row["sample"] == 0]
     assert responses == [row["response"] for row in rows_of(run / "samples/eval_000002.jsonl")]
     make_adapter(initial, qwen2, seed=1)
     assert "adapter_model.safetensors has changed" in megarl("train", config, run, "run.steps=3", "--resume").stderr

@@ -11,7 +11,7 @@ from megarl.types import Rollout
 def test_only_the_samples_of_earlier_training_steps_are_deleted(keep, steps, tmp_path):
     config = load_config("quickstart", [f"run.dir={tmp_path}", f"run.keep_samples={keep}"])
     with RunLog(config, leads=True) as log:
-        log.samples("eval_000000", [])
+        log.samples("eval", 0, [])
         (tmp_path / "samples/step_000001.notes").write_text("the user's")
         for step in range(1, 5):
             log.step(step, {"time/step": 1.0}, Rollout([]))

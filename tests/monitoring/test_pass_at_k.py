@@ -106,3 +106,10 @@ def test_a_set_that_is_all_wrong_is_not_certain_in_the_mean_either():
 
 def test_pass_is_reported_at_powers_of_two_and_at_n():
     assert [reported_ks(n) for n in (1, 2, 4, 6, 16)] == [[1], [2], [2, 4], [2, 4, 6], [2, 4, 8, 16]]
+
+
+@pytest.mark.parametrize("n", [16, 64, 256])
+def test_the_interval_of_a_pass_at_k_near_1_stays_near_1(n):
+    correct = [round(n * count / 64) for count in (41, 38, 28, 34, 41, 30)]
+    assert min(estimate(correct, n, k).over_samples[0] for k in range(n // 2, n + 1)) > 0.9
+    assert n < 64 or min(estimate(correct, n, k).over_samples[0] for k in range(16, n + 1)) > 0.9

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 from loopback import serving
+from stored_evaluations import stored
 from waiting import wait_until
 
 from megarl.config import parse_config
@@ -50,6 +51,28 @@ def test_tensorboard_has_every_value_at_its_step(tmp_path):
         for event in events.Scalars(name):
             found.setdefault(event.step, {})[name] = event.value
     assert found == STEPS
+
+
+def shown(config):
+    """Two evaluations of ten problems, which the second has in another order."""
+    rows = [
+        stored(f"p{i}", f"private {i}", j, "wrong", response=f"<b>{j}</b>\n# so") for i in range(10) for j in (0, 1)
+    ]
+    with RunLog(config, leads=True) as log:
+        log._trackers.show(0, rows)
+        log._trackers.show(5, rows[::-1])
+
+
+def test_tensorboard_shows_the_same_few_problems_as_text(tmp_path):
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+    from tensorboard.plugin_util import markdown_to_safe_html
+
+    shown(config_of(tmp_path, log_samples=2))
+    events = EventAccumulator(str(tmp_path / "tensorboard")).Reload()
+    assert len(tags := events.Tags()["tensors"]) == 2
+    for first, second in map(events.Tensors, tags):
+        assert (first.step, second.step) == (0, 5) and first.tensor_proto == second.tensor_proto
+        assert "response: &lt;b&gt;0&lt;/b&gt;\n# so" in markdown_to_safe_html(first.tensor_proto.string_val[0])
 
 
 def test_a_steps_samples_are_written_in_the_background_and_a_failure_is_not_lost(tmp_path, monkeypatch):
@@ -212,3 +235,14 @@ def test_a_taken_port_refuses_a_new_run_but_it_and_a_failing_tensorboard_stop_no
         check_trackers(config)
     assert {*re.findall(r"alarm: (\w+) has failed", capsys.readouterr().out)} == {"TensorBoard", "Prometheus"}
     assert (tmp_path / "metrics.jsonl").read_text().count("\n") == len(STEPS)
+
+
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.parametrize("on_request", [False, True])
+def test_wandb_gets_problems_and_responses_only_on_request(wandb, tmp_path, on_request):
+    shown(config_of(tmp_path / "run", wandb_project="tests", upload_samples=on_request))
+    files = [file for file in (tmp_path / "run/wandb").rglob("*") if file.is_file()]
+    assert any(b"private" in file.read_bytes() for file in files) == on_request
+    tables = [json.loads(file.read_text()) for file in files if file.name.endswith(".table.json")]
+    assert bool(tables) == on_request and all(len(table["data"]) == 4 for table in tables)

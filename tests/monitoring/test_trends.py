@@ -102,6 +102,6 @@ def test_a_fall_of_held_out_accuracy_is_reported_unless_it_may_be_chance(tmp_pat
     for step, right in enumerate((3, 2), 1):  # the best evaluation lies before a resume
         with RunLog(config, leads=True, start=step - 1) as log:
             groups = [make_group(f"test/{i}", right * (i % 2), step, "{}") for i in range(problems)]
-            log.samples(f"eval_{step:06d}", groups)
+            log.samples("eval", step, groups)
             log.step(step, evaluation_metrics(groups) | {"samples/generated": 512})
     assert capsys.readouterr().out.count("alarm: Held-out accuracy is 0.125 below its best") == alarms

@@ -13,8 +13,8 @@ def check_failures(groups: list[list[dict]], added: dict[str, list[dict]]) -> No
     groups = [rows + added.get(rows[0]["prompt_id"], []) for rows in groups]
     for rows in groups:
         task_rows = [row for other in groups if other[0].get("task") == rows[0].get("task") for row in other]
-        is_alone = sum(row["sample"] != "greedy" and "sampled_from" not in row for row in rows) == 1
-        witnesses = [row for row in (task_rows if is_alone else rows) if row["sample"] != "greedy"]
+        is_alone = sum(row["kind"] == "train" for row in rows) == 1
+        witnesses = [row for row in (task_rows if is_alone else rows) if row["kind"] != "greedy"]
         is_scored = any(row["status"] not in NO_VERDICT for row in witnesses)
         has_wrong = any(row["status"] in ("wrong", "scored") for row in rows)
         lowest = min([0, *(row["reward"] for row in (rows if has_wrong else task_rows) if row["status"] in FINISHED)])

@@ -42,6 +42,7 @@ class Run:
         if self.config.run.init_from:
             origin = json.loads((folder / "origin.json").read_text())
             self.earlier, self.start = Run(Path(origin["checkpoint"]).parents[1]), origin["step"]
+        self.metrics.pop(self.start - 1, None)  # the evaluation that a stage begins with
         self.end = max(self.metrics, default=self.start - 1) + 1
         self.model = model_folder(self.config.model.path)
         self._prompts = Prompts(self.config.data, self.model)
@@ -90,6 +91,7 @@ class Run:
     def drawn(self, step: int, row: dict, seed: int | None = None, prompt: list[int] | None = None) -> Drawn:
         """An added sample has another `seed`, and may be trained under another `prompt`."""
         name, index = f"sample {row['sample']} of {row['prompt_id']}", row["sample"]
+        index = "greedy" if row["kind"] == "greedy" else index
         kind, number = ("greedy", 0) if index == "greedy" else ("step", index)
         response = self._journal(step).get(
             seed or stable_hash(self.config.run.seed, kind, step, row["prompt_id"], number)
@@ -120,7 +122,7 @@ class Run:
             own=response.get("sampled") or [True] * len(tokens),
             logprobs=response["logprobs"],
             versions=versions,
-            reward=row["reward"],
+            reward=row["reward"] or 0.0,
             correct=row["status"] == "correct",
             valid=row["status"] not in NO_VERDICT or bool(row.get("penalised")),
             truncated=row["finish_reason"] == "length",

@@ -5,6 +5,7 @@ import numpy as np
 from megarl.config import parse_config
 from megarl.monitoring.logger import RunLog
 from megarl.monitoring.metrics import evaluation_metrics
+from megarl.samples.table import as_line, stored_samples
 from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup
 
 K = 4
@@ -22,6 +23,14 @@ def make_group(name, right, version, text):
     return SampleGroup(prompt, samples)
 
 
+def write_evaluation(folder, groups):
+    """The folder of a `megarl eval` with these samples."""
+    folder.mkdir(exist_ok=True)
+    (folder / "problems.jsonl").write_text("".join(map(as_line, stored_samples(groups, "eval", None))))
+    (folder / "inputs.json").touch()
+    return folder
+
+
 def record(folder, steps=3, evaluated=(0, 3), sets=("test",), text="It is {}.", prompts=4, settings=None, **metrics):
     """A run; held out, `step` of the K answers to a problem are right, but none to the first of a set.
 
@@ -37,7 +46,7 @@ def record(folder, steps=3, evaluated=(0, 3), sets=("test",), text="It is {}.", 
             if step in evaluated:
                 right = [min(step, K) * (i > 0) for i in range(prompts)]
                 groups = [make_group(f"{one}/{i}", right[i], step, text) for one in sets for i in range(prompts)]
-                log.samples(f"eval_{step:06d}", groups)
+                log.samples("eval", step, groups)
                 row |= evaluation_metrics(groups)
             if row:
                 log.step(step, row, rollout)

@@ -14,7 +14,7 @@ from megarl.monitoring.logger import RunLog
 from megarl.monitoring.metrics import episode_metrics
 from megarl.report.runs import read_run
 from megarl.report.samples import choose_samples
-from megarl.run import eval_store
+from megarl.samples.table import as_values, stored_samples
 from megarl.types import Rollout
 
 MARKUP = "</script><img src=x onerror=console.error(1)>"
@@ -64,13 +64,12 @@ def test_metrics_are_means_over_the_samples_that_are_episodes(group):
 
 
 def test_samples_and_evaluations_keep_the_turns_but_no_times(group, run):
-    chosen, row = choose_samples([read_run(run)]), eval_store._row(group)
-    eval_store._SavedRow.model_validate_json(json.dumps(row))
+    chosen, rows = choose_samples([read_run(run)]), [*map(as_values, stored_samples([group], "eval", None))]
     of_report = [dict(zip(chosen["columns"], values, strict=True)) for values in chosen["rows"]]
-    for samples in (of_report, row["samples"]):
+    for samples in (of_report, rows):
         assert [len(sample.get("turns") or ()) for sample in samples] == [5, 1, 0, 0]
         assert samples[0]["turns"][1:] == TURNS[1:]
-    assert "tool_seconds" not in (run / "samples/step_000001.jsonl").read_text() + json.dumps(row)
+    assert "tool_seconds" not in (run / "samples/step_000001.jsonl").read_text() + json.dumps(rows)
 
 
 @pytest.mark.full

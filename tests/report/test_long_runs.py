@@ -12,6 +12,7 @@ from megarl.report.held_out import add_intervals
 from megarl.report.runs import read_run
 from megarl.report.sample_files import find_group, group_at
 from megarl.report.status import read_status
+from megarl.samples.reader import SampleFile
 
 PROMPTS = 40
 TEXT = "So it is {0}. " * 150
@@ -67,9 +68,10 @@ def test_the_first_the_best_and_the_last_evaluation_have_intervals(runs):
 
 
 def test_every_group_is_found_whatever_the_lengths_and_between_damaged_lines(tmp_path):
-    rows = [{"prompt_id": i // 3, "response": "é" * (i * 37 % 101)} for i in range(60)]
+    shared = {"prompt": "?", "answer": "1", "status": "wrong", "reward": 0, "finish_reason": "stop", "tokens": 1}
+    rows = [shared | {"prompt_id": str(i // 3), "sample": i, "response": "é" * (i * 37 % 101)} for i in range(60)]
     lines = [json.dumps(row, ensure_ascii=False) + "\n" + "{damaged\n" * (i % 7 == 0) for i, row in enumerate(rows)]
-    (file := tmp_path / "rows").write_text("".join(lines) + '{"prompt_id": 20, "res')
+    (file := SampleFile(tmp_path / "rows", "eval", 0)).path.write_text("".join(lines) + '{"prompt_id": "20", "res')
     for wanted in range(21):
-        start = find_group(file, {"prompt_id"}, lambda row, wanted=wanted: row["prompt_id"] < wanted)
-        assert group_at(file, start, {"prompt_id"})[0] == rows[3 * wanted : 3 * wanted + 3]
+        start = find_group(file, lambda row, wanted=wanted: int(row.prompt_id) < wanted)
+        assert [row.sample for row in group_at(file, start)[0]] == [*range(60)][3 * wanted : 3 * wanted + 3]

@@ -1,6 +1,5 @@
 """Images in the files of samples and evaluations, and in the report."""
 
-import json
 import subprocess
 from dataclasses import replace
 
@@ -17,7 +16,7 @@ from megarl.monitoring.logger import RunLog
 from megarl.report import thumbnails
 from megarl.report.runs import read_run
 from megarl.report.samples import choose_samples
-from megarl.run import eval_store
+from megarl.samples.table import stored_samples
 from megarl.types import Rollout
 
 
@@ -50,7 +49,7 @@ def test_the_page_has_thumbnails_up_to_its_budget_and_says_what_it_lacks(recorde
     monkeypatch.setattr(thumbnails, "BYTES", len(chosen["thumbnails"][images[0].digest]))
     assert [*choose_samples([run := read_run(folder)])["thumbnails"]] == [images[0].digest]
     assert "2 of 3 images are shown by name only" in run.remarks[0]
-    saved = eval_store._SavedRow.model_validate_json(json.dumps(eval_store._row(group)))
+    saved, *_ = stored_samples([group], "eval", None)
     assert saved.images == [vars(images[0])]
 
 

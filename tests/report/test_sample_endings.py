@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 from browser import CHROMIUM
-from recorded_runs import STEP, make_group
+from recorded_runs import STEP, make_group, write_evaluation
 
 from megarl.cli import main
 from megarl.config import parse_config
@@ -17,8 +17,7 @@ from megarl.monitoring.metrics import episode_metrics, evaluation_metrics
 from megarl.report.charts import charts
 from megarl.report.runs import Run, read_run
 from megarl.report.samples import choose_samples
-from megarl.run import eval_store
-from megarl.runtime.formats import migrate_ending
+from megarl.samples.reader import parse_line, run_file
 from megarl.types import RewardStatus, Rollout, SampleGroup
 
 TURN = {"after": None, "given": [], "message": {"role": "assistant", "content": "so"}, "tokens": 5}
@@ -62,9 +61,7 @@ def folder(request, group, tmp_path):
         with RunLog(parse_config(config), leads=True) as log:
             log.step(1, STEP, Rollout([group]))
     else:
-        saved = eval_store._SavedRow.model_validate_json(json.dumps(eval_store._row(group)))
-        (tmp_path / "problems.jsonl").write_text(saved.model_dump_json() + "\n")
-        (tmp_path / "inputs.json").touch()
+        write_evaluation(tmp_path, [group])
     return tmp_path
 
 
@@ -100,8 +97,10 @@ def test_the_report_has_each_samples_ending_and_details(folder):
         ({"status": "wrong", "finish_reason": "stop"}, "answer"),
     ],
 )
-def test_samples_of_earlier_releases_get_an_ending(row, ending):
-    assert migrate_ending(row) == ending
+def test_samples_of_earlier_releases_get_an_ending(row, ending, tmp_path):
+    shared = {"prompt_id": "1", "sample": 0, "prompt": "?", "response": "", "answer": "", "reward": 0.0, "tokens": 1}
+    (parsed,) = parse_line(json.dumps(shared | row).encode(), run_file(tmp_path, "train", 1))
+    assert parsed.ending == ending and (parsed.reward is None) == (row["status"] in ("error", "timeout"))
 
 
 def test_the_alarm_about_masked_episodes_names_the_tool_and_only_the_keys_that_apply():

@@ -122,7 +122,7 @@ def test_held_out_accuracy_that_falls_is_an_alarm_unless_it_may_be_chance(tmp_pa
     with RunLog(load_config("quickstart", [f"run.dir={tmp_path}"]), leads=True) as log:
         for step, right in enumerate((3, 2)):
             groups = [make_group(f"test/{i}", right * (i % 2), step, "{}") for i in range(problems)]
-            log.samples(f"eval_{step:06d}", groups)
+            log.samples("eval", step, groups)
             log.step(step, evaluation_metrics(groups))
     assert len(read_status(tmp_path).alarms) == alarms
 
@@ -156,7 +156,7 @@ def test_a_run_of_another_version_has_a_status(tmp_path):
         ([], "is not a folder; expected a run folder"),
         (["logs/rollout_0.log"], "holds no run yet; a run writes config.yaml when it begins"),
         (["config.yaml"], "config.yaml is damaged, or not a run's"),
-        (["config.yaml", "problems.jsonl"], "holds an evaluation, 1 problems so far"),
+        (["config.yaml", "problems.jsonl"], "holds an evaluation, 0 problems so far"),
         (["raft/seed_0/config.yaml", "results.json"], "holds a study; name one of its runs, such as .*/raft/seed_0"),
     ],
 )

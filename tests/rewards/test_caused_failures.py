@@ -1,6 +1,5 @@
 """A failure that the response has caused gets truncation's score. Outages and wholly failed groups are masked."""
 
-import json
 import re
 import sys
 from dataclasses import replace
@@ -14,7 +13,7 @@ from megarl.algorithms.credit import credit_groups
 from megarl.config import RewardConfig, load_config
 from megarl.config.load import dump_config
 from megarl.environments.activity import _NETWORK
-from megarl.evaluate import as_a_whole, results
+from megarl.monitoring.eval_results import results
 from megarl.monitoring.metrics import evaluation_metrics
 from megarl.rewards.unscored import score_evaluation, score_unscored
 from megarl.rollout.engines.messages import Request, Response
@@ -22,9 +21,9 @@ from megarl.rollout.graded import read_graded, recorded_verdicts, write_graded
 from megarl.rollout.journal import record_of
 from megarl.rollout.selection import graded_copy
 from megarl.rollout.task import reward_pool
-from megarl.run.eval_store import _row
 from megarl.run.resume import check_run_folder
 from megarl.runtime.formats import migrate_config
+from megarl.samples.table import scored_as_a_whole, stored_samples
 from megarl.services.outages import is_of_infrastructure
 from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
 
@@ -92,8 +91,8 @@ def test_a_custom_filter_sees_the_scored_failures():
 
 def test_both_kinds_of_evaluation_count_a_crash_in_the_mean_score():
     groups = [group(1, "crash"), group(-3, "outage"), group("crash", "crash")]
-    rows = json.loads(json.dumps([*map(_row, groups)]))
-    ((_, details),) = results(as_a_whole(load_config("quickstart"), [PROMPT] * 3, rows), 2).values()
+    rows = [stored_samples([graded], "eval", None) for graded in groups]
+    ((_, details),) = results(scored_as_a_whole(rows, {"": None})).values()
     score_evaluation(groups, {"": None})
     metrics = evaluation_metrics(groups)
     assert details["score"] == pytest.approx(-5 / 3) == metrics["eval/score"] and metrics["eval/undecided"] == 3 / 6

@@ -53,7 +53,25 @@ def test_the_advice_for_a_runs_own_config_leads_to_the_trained_model():
 
 
 def test_another_folder_is_refused_unless_a_built_in_config_has_its_name():
-    with pytest.raises(UserError, match=f"^{LATEST} holds no run; .* model.path$"):
-        evaluation_of(LATEST, [])
+    Path("other").mkdir()
+    with pytest.raises(UserError, match="^other holds no run; .* model.path$"):
+        evaluation_of("other", [])
     Path("quickstart").mkdir()
     assert evaluation_of("quickstart", []) == ("quickstart", [])
+
+
+@pytest.mark.parametrize("checkpoint", [LATEST, "my run/checkpoints/step_4"])
+def test_a_checkpoint_is_evaluated_with_the_settings_of_its_run(checkpoint):
+    config = load_config(*evaluation_of(checkpoint, []))
+    assert Path(config.model.path).resolve() == Path(LATEST).resolve() and config.eval.samples_per_prompt == 3
+    assert config.run.dir.endswith("my run/evaluations/step_000004")
+    with pytest.raises(UserError, match="step_000003 is not a folder; name one that is kept: .*step_000004"):
+        evaluation_of("my run/checkpoints/step_3", [])
+
+
+@pytest.mark.parametrize("export", ["hf", "exports/step_000002/hf"])
+def test_so_is_an_export(export):
+    (model := Path("my run", export)).mkdir(parents=True, exist_ok=True)
+    (model / "config.json").write_text("{}")
+    config = load_config(*evaluation_of(str(model), []))
+    assert Path(config.model.path).resolve() == model.resolve() and config.eval.samples_per_prompt == 3

@@ -59,6 +59,7 @@ def write_samples(file, correct, sets):
             "sample": i,
             "status": "correct" if right else "wrong",
             "reward": float(right),
+            **{"prompt": f"{problem}=", "response": "", "answer": "1", "finish_reason": "stop", "tokens": 1},
         }
         for problem, of_problem in enumerate(correct)
         for i, right in enumerate(of_problem)

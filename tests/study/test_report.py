@@ -7,10 +7,11 @@ import pytest
 from folders import finish, write_config
 
 from megarl.config import load_config
+from megarl.runtime.console import PlainConsole
 from megarl.study import plots
 from megarl.study.config import load_study
 from megarl.study.flops import Sizes, step_flops
-from megarl.study.report import write_report
+from megarl.study.report import main_results, write_report
 from megarl.study.results import Answers, read_results
 
 pytestmark = pytest.mark.slow
@@ -102,7 +103,7 @@ def test_the_report_states_results_claims_and_how_they_were_measured(study, few_
     assert "| `raft_pp` | 3 | 0.800 [" in text and "| +0.600 [" in text and "| `grpo` | 2 | 0.500 [" in text
     (claim,) = [line for line in text.splitlines() if line.startswith("| RAFT++ is better than RAFT ")]
     assert "+0.600 [" in claim and claim.endswith("| supports |")
-    assert "**Incomplete:** 1 of 9 rows have not finished: grpo seed 2." in text
+    assert "**Incomplete:** 1 of 9 runs have not finished: grpo seed 2." in text
     for words in (
         "covers one task (`arithmetic`)",
         "0.3M parameters",
@@ -111,9 +112,15 @@ def test_the_report_states_results_claims_and_how_they_were_measured(study, few_
         "Holm",
     ):
         assert words in text
-    assert "**2 of 17 claims are decided:** 1 supported and 1 contradicted. Undecided: 2; not measured: 13." in text
+    assert "**2 of 4 claims are decided:** 1 supported and 1 contradicted. Undecided: 2; not measured: 0." in text
     assert [text.count(f"| {verdict} |") for verdict in ("supports", "contradicts", "can't tell")] == [1, 1, 2]
-    assert "not measured" in text and "through training, at step 2." in text
+    assert "| not measured |" not in text and "through training, at step 2." in text
+
+
+def test_the_terminal_gets_the_main_results_with_the_best_recipe_first(study, capsys):
+    PlainConsole(width=200).print(main_results(read_results(study)))
+    lines = [line for line in capsys.readouterr().out.splitlines() if "[" in line]
+    assert "avg@4 [95%]" in lines[0] and "raft_pp" in lines[1] and "0.800 [" in lines[1] and "+0.600 [" in lines[1]
 
 
 def test_all_numbers_are_in_the_json_and_writing_again_changes_nothing(study, few_plots):

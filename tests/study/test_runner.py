@@ -36,7 +36,7 @@ def test_finished_rows_are_skipped_and_a_finished_study_runs_nothing(tmp_path, c
     for row in study.rows:
         finish(row, 0.5)
     assert run_study(study) == []
-    assert "9 rows" in (out := capsys.readouterr().out) and "9 finished before" in out
+    assert "9 runs" in (out := capsys.readouterr().out) and "9 finished before" in out
 
 
 def test_a_study_that_is_running_is_not_started_twice(tmp_path):
@@ -119,13 +119,13 @@ def test_time_left_comes_from_finished_rows_and_from_the_running_one(tmp_path):
     rest = Progress(study, study.rows[1:], console)
     assert rest.times() == "used 60 s, left about 8 min"
     assert rest.times(running=30, fraction=0.25) == "used 90 s, left about 8 min".replace("90 s", "2 min")
-    assert rest.count(study.rows[4]) == "row 5/9"
+    assert rest.count(study.rows[4]) == "run 5/9"
 
 
 @pytest.mark.processes
 def test_the_report_alone_needs_a_finished_row(tmp_path):
     done = study_command(write_config(tmp_path), "--report")
-    assert done.returncode == 2 and "no row has finished yet" in done.stderr
+    assert done.returncode == 2 and "no run has finished yet" in done.stderr
 
 
 @pytest.mark.processes
@@ -160,20 +160,20 @@ def test_a_small_study_end_to_end(tmp_path):
     assert done.returncode == 1, done.stdout + done.stderr
     announcement, *lines = done.stdout.splitlines()
     assert announcement.startswith("megarl study: loading libraries")
-    assert lines[0] == f"3 rows in {tmp_path}" and lines.pop(1).startswith("planned: ")
-    assert lines[1].startswith("row 1/3  raft_pp seed 0  finished  avg@4 0.") and "left" in lines[1]
-    assert lines[2].startswith("row 2/3  grpo seed 0  failed: ") and "max_logprob_difference" in lines[2]
+    assert lines[0] == f"3 runs in {tmp_path}" and lines.pop(1).startswith("planned: ")
+    assert lines[1].startswith("run 1/3  raft_pp seed 0  finished  avg@4 0.") and "left" in lines[1]
+    assert lines[2].startswith("run 2/3  grpo seed 0  failed: ") and "max_logprob_difference" in lines[2]
     assert not (tmp_path / "grpo/seed_0/rollouts").exists(), "samples of an engine that disagrees would be learned from"
-    assert lines[3].startswith("row 3/3  reinforce_rej seed 0  finished")
+    assert lines[3].startswith("run 3/3  reinforce_rej seed 0  finished")
     assert "resuming from" in (first / "train.log").read_text()
     steps = [json.loads(line)["step"] for line in (first / "metrics.jsonl").read_text().splitlines()]
     assert steps == list(range(13))
-    assert "grpo seed 0: " in done.stderr and "1 of 3 rows failed; run the same" in done.stderr
+    assert "grpo seed 0: " in done.stderr and "1 of 3 runs failed; run the same" in done.stderr
 
     results = json.loads((tmp_path / "results.json").read_text())
     assert set(results["recipes"]) == {"raft_pp", "reinforce_rej"} and results["unfinished"] == ["grpo seed 0"]
     assert {"avg", "pass", "entropy", "kl", "kl_sequence", "samples_kept"} <= set(results["recipes"]["raft_pp"])
-    assert "**Incomplete:** 1 of 3 rows" in (tmp_path / "report.md").read_text()
+    assert "**Incomplete:** 1 of 3 runs" in (tmp_path / "report.md").read_text()
     assert (tmp_path / "plots/kl.png").stat().st_size > 1000
 
     changed = study_command(*arguments, "optim.lr=0.5")

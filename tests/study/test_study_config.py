@@ -75,7 +75,7 @@ REFUSED = {
         ["run.track_kl=true", "eval.temperature=0.5"],
         "KL and entropy would not be measured",
     ),
-    "steps of one recipe": (["study.overrides.grpo.run.steps=9"], "run.steps=9 for grpo, but 8 for raft: rows are"),
+    "steps of one recipe": (["study.overrides.grpo.run.steps=9"], "run.steps=9 for grpo, but 8 for raft: runs are"),
     "data of one recipe": (["study.overrides.grpo.data.eval_limit=9"], "data.eval_limit=9 for grpo, but 40 for raft"),
     "evaluation of one recipe": (["study.overrides.grpo.eval.temperature=0.5"], "eval.temperature=0.5 for grpo, but"),
     "evaluation by way of rollout": (

@@ -70,7 +70,7 @@ def test_each_recipe_trains_with_its_best_rate_on_the_validation_problems(tmp_pa
     assert [(row.name, row.config.optim.lr) for row in made[10:]] == [("raft seed 2", 0.001), ("grpo seed 2", 0.003)]
 
     wider = [*SEARCH, "study.search.lrs=[0.001, 0.003, 0.1]"]
-    with pytest.raises(UserError, match="no row has finished yet"):
+    with pytest.raises(UserError, match="no run has finished yet"):
         read_results(load_study(file, overrides=wider))
     with pytest.raises(UserError, match="chooses optim.lr=0.1 for raft, but .*raft/seed_0 was run with 0.001; restore"):
         study(file, None, wider, report_only=False)
@@ -85,7 +85,7 @@ def test_rows_that_await_their_rate_are_checked_with_a_rate_of_the_search(tmp_pa
 
 
 def test_no_seed_runs_before_all_trials_of_its_recipe_have_finished(tmp_path, made):
-    with pytest.raises(RowsFailed, match="raft lr 7.0: diverged\n(.*\n)*raft seed 0: not started(.*\n)*6 of 8 rows"):
+    with pytest.raises(RowsFailed, match="raft lr 7.0: diverged\n(.*\n)*raft seed 0: not started(.*\n)*6 of 8 runs"):
         study(write_config(tmp_path, model=MODEL), None, [*SEARCH, "study.search.lrs=[0.001, 7]"], report_only=False)
     assert all(row.is_trial for row in made) and held_by(tmp_path / "study") == "study"
 

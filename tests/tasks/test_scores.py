@@ -14,8 +14,8 @@ import torch
 from megarl.algorithms import Recipe, credit
 from megarl.config import load_config
 from megarl.data.tasks import load_tasks
-from megarl.evaluate import as_a_whole, results
 from megarl.monitoring.alarm_rules import alarms
+from megarl.monitoring.eval_results import results
 from megarl.monitoring.logger import in_short
 from megarl.monitoring.metrics import evaluation_metrics
 from megarl.monitoring.reward_alarms import nothing_to_reward, score_warning
@@ -25,11 +25,11 @@ from megarl.report.runs import Run
 from megarl.rewards.pool import Group, RewardPool, Verdict
 from megarl.rewards.scoring import Completion
 from megarl.rewards.unscored import score_evaluation, score_unscored
-from megarl.run.eval_store import _row
 from megarl.run.retention import best_step
 from megarl.runtime import bounded_log
 from megarl.runtime.harmful import Harmful
 from megarl.runtime.terminal import accepting, findings_of
+from megarl.samples.table import scored_as_a_whole, stored_samples
 from megarl.types import Prompt, RewardStatus, Sample, SampleGroup, UserError
 
 pytestmark = pytest.mark.processes
@@ -205,9 +205,9 @@ def test_an_evaluation_gains_nothing_by_truncation_in_a_run_or_in_batches():
     groups = [group(score, has_correctness=False) for score in (-1.0, 1.0, "truncated", "no_answer")]
     for one in groups[:2]:
         one.samples[0].parts = {"own:right": 1.0}
-    rows = as_a_whole(config, [PROMPT] * 4, [*map(_row, groups)])
+    rows = scored_as_a_whole([stored_samples([one], "eval", None) for one in groups], config.truncated_scores)
     score_evaluation(groups, config.truncated_scores)
-    metrics, (estimates, details) = evaluation_metrics(groups), results(rows, 1)["set"]
+    metrics, (estimates, details) = evaluation_metrics(groups), results(rows, [""])["set"]
     assert metrics["eval/score"] == details["score"] == -0.5 and not estimates
     assert metrics["eval/part/own.right"] == details["part/own.right"] == 0.5
     easy = replace(group("truncated"), prompt=replace(PROMPT, source="other"))
@@ -257,3 +257,11 @@ def test_the_reward_is_tried_on_every_data_source(tmp_path):
         call, found = findings_of(lambda: check_reward(config, "train", load_tasks(config, "train")))
     assert call.severity == "note" and call.message.startswith("reward own:by_source ")
     assert re.search(r"fails on rows.*3 .*KeyError.*'new'", found.message)
+
+
+def test_a_set_without_any_verdict_has_no_score():
+    failed = replace(group("error"), prompt=replace(PROMPT, source="down"))
+    groups = [group(-1.0), failed]
+    metrics, sets = evaluation_metrics(groups), results([stored_samples([graded], "eval", 0) for graded in groups])
+    assert metrics["eval/set/score"] == -1 and not {"eval/score", "eval/down/score"} & metrics.keys()
+    assert [details["score"] for _, details in sets.values()] == [-1, None, None]

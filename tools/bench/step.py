@@ -256,7 +256,8 @@ def with_advantage(run: Path, step: int) -> int:
     groups = defaultdict(list)
     for line in (run / f"samples/step_{step:06d}.jsonl").read_text().splitlines():
         sample = json.loads(line)
-        groups[sample["prompt_id"]].append(sample["reward"])
+        if sample["reward"] is not None:
+            groups[sample["prompt_id"]].append(sample["reward"])
     return sum(reward != statistics.mean(rewards) for rewards in groups.values() for reward in rewards)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from megarl.models.storage.find_checkpoint import find_checkpoint, step_folders
+from megarl.models.storage.find_checkpoint import find_checkpoint, padded, step_folders
 from megarl.models.storage.hub import SNAPSHOT, download, is_hub_id
 from megarl.runtime import outputs
 from megarl.runtime.files import read_json
@@ -23,12 +23,12 @@ def find_model(path: str, key: str = "model.path=", *, weights: bool = True) -> 
 
     A run's hf/ may be older than that, so it is used only if no checkpoint is left. Errors begin with `key`.
     """
-    folder = Path(path)
+    folder = padded(Path(path))
     if (folder / "config.json").is_file() or is_adapter(folder):
         return folder
     if (folder / "hf/config.json").is_file() and not _has_checkpoints(folder):
         return folder / "hf"
-    if folder.is_dir():
+    if folder.is_dir() or folder.parent.name == "checkpoints" and folder.parent.is_dir():
         return find_checkpoint(folder)
     if not is_hub_id(path):
         raise UserError(f"{key}{path} is not a folder; expected a Hugging Face model folder or a checkpoint")
@@ -39,7 +39,7 @@ def model_folder(path: str, key: str = "model.path=", *, weights: bool = True) -
     """Return the Hugging Face folder to train from: a hub model's, or the path as given, which preflight checks."""
     if is_hub_id(path):
         return download(path, key, weights=weights)
-    if not (Path(path) / "config.json").is_file() and _has_checkpoints(Path(path)):
+    if not (Path(path) / "config.json").is_file() and _has_checkpoints(padded(Path(path))):
         raise UserError(
             f"{key}{path} holds Megatron checkpoints; continue from them with run.init_from={path} and that run's "
             f"model.path, or name the output of `megarl convert to-hf {path} MODEL`"

@@ -19,17 +19,20 @@ function showFailures() {
   const kinds = [...Map.groupBy(rows.filter((row) => row.failure), (row) => row.failure)];
   kinds.sort(([, first], [, second]) => second.length - first.length);
   const line = ([failure, members]) => {
-    const masked = members.filter((row) => ["timeout", "error", "abstained"].includes(row.status) && !row.penalised).length;
+    const masked = members.filter((row) => row.reward === null).length;
     const example = detailOf(members[0]) ?? "";
     const onclick = () => { filter([["failure", failure]]); $("samples").scrollIntoView({ behavior: "smooth" }); };
     return make("tr", {},
       make("td", {}, `${percent(members.length / rows.length)} (${count(members.length)})`),
       make("td", {}, failure, make("div", { className: "muted" }, failure.endsWith(example) ? "" : `e.g. ${example}`)),
-      make("td", { className: "muted" }, masked ? `${count(masked)} masked` : "scored"),
+      make("td", { className: "muted" }, count(masked)),
       make("td", {}, make("button", { onclick }, "examples")));
   };
   if (!kinds.length) return;
+  const head = make("tr", {}, ["share", "outcome", "masked", ""].map((title) => make("th", {}, title)));
+  const isBroken = (row) => row.reward === null || !["answer", "token_limit", "round_limit"].includes(row.ending);
+  if (rows.some(isBroken)) $("alarms").after($("failures"));  // wrong answers alone belong after the curves
   $("failures").append(
     make("h2", {}, "Commonest failures ", make("small", {}, `among the ${count(rows.length)} samples of this page`)),
-    make("div", { className: "card" }, make("table", {}, kinds.slice(0, SHOWN_FAILURES).map(line))));
+    make("div", { className: "card" }, make("table", {}, head, kinds.slice(0, SHOWN_FAILURES).map(line))));
 }

@@ -37,7 +37,10 @@ function matching(wanted) {
   const text = (wanted.get("text") ?? "").toLowerCase(), statuses = wanted.getAll("status");
   const equal = ["run", "kind", "step", "prompt", "ending", "failure"].filter((name) => wanted.has(name));
   const bound = (name, otherwise) => Number(wanted.get(name) ?? otherwise);
-  const within = (name, value) => bound(`${name}_from`, -Infinity) <= value && value <= bound(`${name}_to`, Infinity);
+  const within = (name, value) => {
+    if (value === null) return !wanted.has(`${name}_from`) && !wanted.has(`${name}_to`);
+    return bound(`${name}_from`, -Infinity) <= value && value <= bound(`${name}_to`, Infinity);
+  };
   return (row) =>
     equal.every((name) => String(row[name]) === wanted.get(name)) &&
     (!statuses.length || statuses.includes(row.status)) &&
@@ -50,7 +53,8 @@ function matching(wanted) {
 function search() {
   found = rows.filter(matching(remember()));
   const order = fields.order.value, by = order.replace("-", "");
-  if (order) found.sort((one, other) => (one[by] - other[by]) * (order === by ? 1 : -1));
+  const unmeasuredLast = (one, other) => (one[by] === null) - (other[by] === null);
+  if (order) found.sort((one, other) => unmeasuredLast(one, other) || (one[by] - other[by]) * (order === by ? 1 : -1));
   showPage(0);
   showSample(fields.sample.value ? rows[fields.sample.value] : found[0]);
 }
@@ -123,7 +127,7 @@ function showSample(row) {
   for (const button of $("list").children) button.ariaCurrent = String(button.value === String(row?.id));
   if (!row) return $("sample").replaceChildren(rows.length ? "No sample matches." : "No samples were recorded.");
   const [id, prompt, answer, ...images] = samples.prompts[row.prompt];
-  const versions = row.weight_versions.length && `weights of step ${[...new Set(row.weight_versions)].join(" to ")}`;
+  const versions = row.weight_versions?.length && `weights of step ${[...new Set(row.weight_versions)].join(" to ")}`;
   const end = `ending: ${endingOf(row)}`;
   const listed = (title, values) => {
     const lines = Object.entries(values ?? {}).map(([name, value]) => `${name}: ${asText(value)}`);
@@ -133,7 +137,7 @@ function showSample(row) {
   const onlyThese = () => filter([["prompt", row.prompt], ["sample", row.id]]);
   $("sample").replaceChildren(
     make("div", {}, status(row), " · ", place(row), `, sample ${row.sample}`),
-    factLine([`reward ${row.reward}`, ...Object.entries(row.parts ?? {}).map((part) => part.join(" ")), `${count(row.tokens)} tokens`, end, versions, id]),
+    factLine([`reward ${row.reward ?? "none"}`, ...Object.entries(row.parts ?? {}).map((part) => part.join(" ")), `${count(row.tokens)} tokens`, end, versions, id]),
     ...(row.reason ? [make("h3", {}, why), make("pre", {}, row.reason)] : []),
     ...listed("Details of the reward", row.extra), ...listed("Metrics of the episode", row.metrics),
     make("h3", {}, "Prompt"), ...pictures(images), make("pre", {}, marked(prompt)),
