@@ -6,10 +6,10 @@ import argparse
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 from megarl.commands.loading import announce, load_libraries
+from megarl.commands.selection import add_selection
 from megarl.config import Config, load_config
 from megarl.config.shipped import CONFIGS, built_in_name, copy_config
 from megarl.models.storage.hub import is_hub_id
@@ -66,6 +66,10 @@ def _replay(options: argparse.Namespace) -> None:
 def _eval(options: argparse.Namespace) -> None:
     from megarl.run.eval_target import evaluation_of
 
+    if options.responses:
+        return _regrade(options)
+    if options.step is not None or options.kind:
+        raise UserError("--step and --kind choose among stored responses; name their folder in --responses")
     options.config, options.overrides = evaluation_of(options.config, options.overrides)
     config = _config(options)
     load_libraries("eval", "checking the model and the data", is_run=True)
@@ -79,6 +83,17 @@ def _eval(options: argparse.Namespace) -> None:
     from megarl.evaluate import evaluate
 
     evaluate(config, options.config)
+
+
+def _regrade(options: argparse.Namespace) -> None:
+    from megarl.run.eval_target import regrading_of
+
+    options.config, options.overrides = regrading_of(options.config, options.overrides, options.responses)
+    config = _config(options)
+    load_libraries("eval", "checking the reward and the data", is_run=True)
+    from megarl.commands.regrade import regrade
+
+    regrade(config, options.responses, options.step, options.kind)
 
 
 def _plan(options: argparse.Namespace) -> None:
@@ -179,6 +194,13 @@ def _training_arguments(parser: Parser) -> None:
     parser.add_argument("--resume", action="store_true", help="resume from the run's latest checkpoint, if any")
 
 
+def _eval_arguments(parser: Parser) -> None:
+    _config_arguments(parser, files="run folder, checkpoint, YAML file")
+    text = "generate nothing: grade the responses of this run or evaluation with the config's reward"
+    parser.add_argument("--responses", type=path, metavar="FOLDER", help=text)
+    add_selection(parser, "the last with such samples", "eval")
+
+
 def _rehearsal_arguments(parser: Parser) -> None:
     _config_arguments(parser)
     parser.add_argument("--keep", action="store_true", help="keep the rehearsal's folder and logs, beside run.dir")
@@ -270,12 +292,13 @@ COMMANDS = {
         is_run=True,
     ),
     "eval": Command(
-        "avg@k and pass@k of a run's model, or of model.path (Hugging Face or checkpoint), on data.eval; resumable",
+        "avg@k, pass@k and maj@k of a run's model or of model.path on data.eval; resumable; or regrade responses",
         _eval,
-        partial(_config_arguments, files="run folder, YAML file"),
+        _eval_arguments,
         (
             "megarl eval runs/x",
             "megarl eval eval_paper model.path=runs/x run.dir=runs/x_eval",
+            "megarl eval mine.yaml --responses runs/x reward.name=mine:stricter",
         ),
         is_run=True,
     ),
@@ -355,6 +378,10 @@ COMMANDS = {
         "kill and resume a short run twice, and compare it with an uninterrupted one",
         "megarl.commands.prove_resume",
         activity="checking the config",
+    ),
+    "samples": Command(
+        "export the samples of a run or an evaluation as a table, or the best as data for sft",
+        "megarl.commands.samples",
     ),
     "report": Command(
         "write an HTML page of runs: results, alarms, curves, settings, samples", "megarl.commands.report"
