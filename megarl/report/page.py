@@ -14,6 +14,7 @@ from plotly.offline import get_plotlyjs
 from megarl.monitoring.alarm_rules import alarms, is_sft
 from megarl.monitoring.pass_at_k import Estimate
 from megarl.report.charts import charts
+from megarl.report.comparison import comparisons
 from megarl.report.eval_status import evaluation_facts
 from megarl.report.held_out import Result, add_intervals
 from megarl.report.runs import Run
@@ -21,7 +22,7 @@ from megarl.report.samples import choose_samples
 from megarl.run.attempts import read_attempts
 
 FILES = Path(__file__).parent / "browser"
-BROWSER = ("page.html", "page.css", "page.js", "charts.js", "episodes.js", "failures.js", "samples.js")
+BROWSER = ("page.html", "page.css", "page.js", "charts.js", "episodes.js", "failures.js", "samples.js", "comparison.js")
 NOT_COMPARED = ("run.dir",)
 
 
@@ -33,6 +34,7 @@ def page(runs: list[Run]) -> str:
         "sections": charts(runs),
         "settings": _settings(runs),
         "samples": choose_samples(runs),
+        "comparisons": comparisons(runs),
         "remarks": [remark for run in runs for remark in run.remarks],
     }
     packed = b64encode(gzip.compress(json.dumps(data, separators=(",", ":")).encode(), mtime=0)).decode()

@@ -3,7 +3,7 @@
 
 const packed = Uint8Array.from(atob(document.getElementById("data").textContent), (letter) => letter.charCodeAt(0));
 const unpacked = new Blob([packed]).stream().pipeThrough(new DecompressionStream("gzip"));
-const { runs, sections, settings, samples, remarks } = await new Response(unpacked).json();
+const { runs, sections, settings, samples, comparisons, remarks } = await new Response(unpacked).json();
 
 const [BLUE, ORANGE, GREEN, PINK, VIOLET, YELLOW, CYAN, RED, GRAY, OLIVE] = [
   "#4c7df0", "#ee8a35", "#2fb27f", "#d45fae", "#9470ee", "#e0ae35", "#2cb0c6", "#e25b62", "#7d889a", "#8cae3a",
