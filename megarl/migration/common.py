@@ -14,6 +14,7 @@ DECAY = "Weight decay also applies to norms and biases."
 WARM_UP = "Warm-up starts at lr / warmup_steps, not at 0."
 LONG_PROMPTS = "Prompts above data.max_prompt_tokens are dropped, not truncated."
 ENDS = "A response also ends at the chat template's end of turn, which a base model may not list as a stop token."
+TRACKERS = {"wandb": "run.wandb_project", "mlflow": "run.mlflow_experiment"}
 VISION_MODEL = re.compile(r"(?:[-_.]|smol)vlm?(?![a-z])[^/]*/?$", re.IGNORECASE)
 # (data.train, the column or None for the usual ones) -> whether the rows have images; None: they aren't here.
 ImageFinder = Callable[[Any, str | None], bool | None]
@@ -41,6 +42,15 @@ def checkpoints(draft: Draft, every: int | None, origin: str, limit: str) -> Non
         draft.set("run.checkpoint_minutes", 0, why="checkpoints by time would displace those")
     elif every != 0 and kept < 1:
         periodically(draft, "keep", every, origin, why=f"without {limit}, all are kept")
+
+
+def trackers(draft: Draft, key: str, logs_responses: bool) -> None:
+    """Say how to keep the job's trackers. They aren't turned on, since they need an account or a server."""
+    named = str(draft.source.peek(key)).lower()
+    keys = [own for name, own in TRACKERS.items() if name in named]
+    if keys:
+        settings = " and ".join([*keys, *["run.upload_samples=true"] * logs_responses])
+        draft.steps.append(f"To log as {key} does, set {settings}.")
 
 
 def reward_functions(draft: Draft, functions: list[str]) -> None:

@@ -101,6 +101,7 @@ def _run(draft: Draft) -> None:
                 draft.set("run.export_every", every, key)
     else:
         draft.steps.append("trainer.save_freq is not known here: set run.keep_every to it.")
+    common.trackers(draft, "trainer.logger", bool(source.peek("trainer.log_val_generations")))
 
 
 def _model(draft: Draft, is_megatron: bool) -> None:

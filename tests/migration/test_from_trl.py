@@ -169,3 +169,9 @@ def test_a_release_after_the_pinned_one_is_listed(version, is_listed):
 def test_a_kl_that_was_weighted_by_the_sequences_ratio_is_listed(version, is_listed):
     translated(f"beta=0.1 importance_sampling_level=sequence version={version}")
     assert ("The KL is weighted" in Path("mine.yaml").read_text()) == is_listed
+
+
+def test_the_jobs_trackers_are_named_but_not_turned_on():
+    run = translated("report_to=[wandb,mlflow] log_completions=true").run
+    assert "run.wandb_project and run.mlflow_experiment and run.upload_samples=true" in Path("mine.yaml").read_text()
+    assert (run.wandb_project, run.mlflow_experiment, run.upload_samples) == (None, None, False)
