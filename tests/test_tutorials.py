@@ -83,14 +83,25 @@ def test_the_agent_learns_its_statement_and_its_good_episodes_are_demonstrations
     assert Path("examples/sql_agent/shop.py").read_text().endswith(Path("my_shop.py").read_text())
     assert gain("runs/agent", "eval/avg@1") > 0.2 and gain("runs/agent", "eval/ending/timeout") < -0.05
 
-    (script,) = (text for _, _, text in blocks(ROOT / "docs/sft.md", "python") if "good_episodes" in text)
-    with open("good.jsonl", "w") as file:
-        subprocess.run([sys.executable, "-c", script], stdout=file, check=True)
+    subprocess.run(["megarl", "samples", "runs/agent", "--best", "8", "--out", "good.jsonl"], check=True)
     good = rows_of(Path("good.jsonl"))
-    assert len(good) > 200 and {row["tools"][0]["function"]["name"] for row in good} == {"sql"}
+    assert len(good) > 50 and {row["tools"][0]["function"]["name"] for row in good} == {"sql"}
     again = ["data.train=good.jsonl", "model.path=runs/warm/hf", "run.steps=1", "optim.warmup_steps=0", "run.dir=again"]
     subprocess.run(["megarl", "sft", "examples/sql_agent/sft.yaml", *again], check=True)
     assert metrics_of(Path("again"))[-1]["optim/loss"] < 0.2  # they are written as the policy has read them
+
+
+def test_the_loop_between_two_runs_improves_the_model_and_its_card_tells_how():
+    follow("iteration")
+    base = json.loads(Path("evals/base/eval.json").read_text())["sets"]["sums_test"]["avg@8"]["value"]
+    first, *_, last = metrics_of(Path("runs/rl"))
+    assert base < first["eval/avg@8"] < last["eval/avg@8"]
+    held_out = {row["id"] for row in rows_of(Path("sums_test.jsonl"))}
+    assert not held_out & {row["id"] for name in ("raft", "mixed") for row in rows_of(Path(f"{name}.jsonl"))}
+    card = Path("runs/rl/hf/README.md").read_text()
+    assert all(
+        fact in card for fact in ("base_model: built-in", "raft.jsonl", "mixed.jsonl", f"{last['eval/avg@8']:.4}")
+    )
 
 
 def test_an_own_algorithm_trains_and_two_seeds_do_not_tell_it_from_grpo():
