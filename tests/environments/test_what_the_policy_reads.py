@@ -18,6 +18,19 @@ async def play(episode):
         await fork.chat()
     return 1
 """
+AT_ONCE = """
+import asyncio
+
+async def play(episode):
+    async def ask(question):
+        episode.say(question, role="user")
+        await episode.chat()
+
+    if episode.problem == "Later?":
+        await episode.chat()
+    await asyncio.gather(ask("Left?"), ask("Right?"))
+    return 1
+"""
 ERROR = "refund primary_key=INV-2024-00017 first; see https://shop.example/orders/123e4567-e89b-12d3-a456-426614174000"
 
 
@@ -28,6 +41,16 @@ def test_a_fork_reads_once_what_was_said_before_it_unless_it_names_a_turn(tmp_pa
     _, contexts = play(config_in(tmp_path, {"name": "game:play"}), tmp_path, lambda _: answer("Fine."))
     counts = [(context.count("under the mat"), context.count("left door")) for context in contexts]
     assert counts == [(0, 0), (1, 1), (1, 1), (1, 1), (0, 0)]
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("question", ["First?", "Later?"])
+def test_a_concurrent_turn_reads_what_was_said_before_it(tmp_path, monkeypatch, question):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "at_once.py").write_text(AT_ONCE)
+    config = config_in(tmp_path, {"name": "at_once:play"}, [{"question": question}])
+    _, (*_, left, right) = play(config, tmp_path, lambda _: answer("Fine."))
+    assert right == left.replace("Left?", "Left?<|end|><|start|>user<|message|>Right?") != left
 
 
 @pytest.mark.processes
