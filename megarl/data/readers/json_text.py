@@ -17,7 +17,7 @@ from megarl.types import UserError
 
 CHUNK = 1 << 20  # characters read at a time
 SPACE = re.compile(r"[ \t\r\n]*")
-TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[][{}]', re.DOTALL)  # a string, even an unfinished one, or a bracket
+TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+(")?|[][{}]', re.DOTALL)  # a string, even an unfinished one, or a bracket
 SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
 LONGEST_WORD = len("\\ud835\\udc65")  # a syntax error this near the end of the buffer may be a value that is cut off
 
@@ -75,7 +75,13 @@ def json_values(file: DataFile) -> Iterator[tuple[int, Row]]:
             if in_array and number and not buffer.take(","):
                 raise buffer.refusal("Expecting ',' or ']'", buffer.place)
             number += 1
-            yield number, buffer.row(number)
+            try:
+                row = buffer.row(number)
+            except limits.TooLarge as error:
+                if not (in_array and buffer.skip_row()):  # a lone object may be a wrapper of all rows
+                    raise
+                row = limits.SkippedRow(error)
+            yield number, row
         if in_array and not buffer.take("]"):
             raise UserError(f"{file.path} ends after row {number}, inside its array; copy or download it again")
         if buffer.next_character():
@@ -119,6 +125,25 @@ class _Buffer:
                 return row
             if not is_cut or not self._read(min(max(3 * held, CHUNK), limits.MAX_SIZE - held)):
                 raise self.refusal(message, self.place + offset)
+
+    def skip_row(self) -> bool:
+        """Move behind the row that begins here, holding a chunk at a time. Return whether it has an end."""
+        depth = 0
+        while True:
+            open_string = ""
+            for token in TOKEN.finditer(self._text, self.place):
+                first = self._text[token.start()]
+                if first == '"' and not token[1]:
+                    open_string = first + self._text[token.end() :]  # with a backslash that the chunk ends in
+                    break
+                depth += (first in "[{") - (first in "]}")
+                if not depth:
+                    self.place = token.end()
+                    return True
+            self._lines += self._text.count("\n")
+            self._text, self.place = open_string, 0
+            if not self._read(CHUNK):
+                return False
 
     def refusal(self, message: str, place: int) -> UserError:
         line = self._lines + self._text.count("\n", 0, place) + 1
