@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from megarl.rewards.code.source import DEFINITIONS, FUNCTIONS, names_in, parsed
 from megarl.rewards.reasoning import after_reasoning
 
-BLOCK = re.compile(r"^([ \t]*)```+[ \t]*([\w+#-]*)[^\n`]*\n(.*?)^[ \t]*```", re.DOTALL | re.MULTILINE)
+BLOCK = re.compile(r"^([ \t]*)```+[ \t]*+([\w+#-]*+)[^\n`]*+\n(.*?)^[ \t]*```", re.DOTALL | re.MULTILINE)
 _UNCLOSED = re.compile(r"^[ \t]*```+[^\n`]*\n(.*?)(?:```|</answer>|\Z)", re.DOTALL | re.MULTILINE)
 PYTHON = ("python", "python3", "py")
 MOST_BLOCKS = 32  # a response may repeat itself up to its token limit
@@ -19,7 +19,7 @@ DEFINED = re.compile(r"^[ \t]*(?:async def|def|class) +(\w+)", re.MULTILINE)  # 
 SIGNATURE = re.compile(r"^([ \t]*)(?:async )?def ", re.MULTILINE)
 CODE = re.compile(r"^(?:async def|def|class|import|from) ", re.MULTILINE)
 READS = re.compile(r"^[^#\n]*(?:\binput\b *[(=]|\bstdin\b|\b(?:open|read)\(0|\bfileinput\b)", re.MULTILINE)
-WRITES = re.compile(r"(?:print|write\w*) *\(")
+WRITES = re.compile(r"(?:print|write\w{0,40}+) *+\(")
 FAKES_INPUT = re.compile(r"""^[^#\n]*(?:stdin *= *[\w.]*StringIO|patch\(|\binput *= *["'\[])""", re.MULTILINE)
 
 
