@@ -13,19 +13,23 @@ import tempfile
 import zlib
 from pathlib import Path
 
+import pyarrow.parquet
 import pytest
 
 from megarl.commands import doctor
-from megarl.config import parse_config
+from megarl.config import load_config, parse_config
 from megarl.config.reward import CodeConfig
 from megarl.data.problems import Problem, Problems
+from megarl.data.tasks import load_tasks
 from megarl.preflight import check_reward
 from megarl.rewards.code import program_in, scorer
 from megarl.rewards.code.cases import tests_of as read_tests
 from megarl.rewards.code.compare import prints, returns
 from megarl.rewards.code.sandbox import Sandbox
+from megarl.rewards.pool import Group
 from megarl.rewards.scoring import Batch, Completion
 from megarl.rollout.source import _with_skipped
+from megarl.rollout.task import reward_pool
 from megarl.runtime.harmful import Harmful
 from megarl.runtime.terminal import HarmfulFinding, accepting, findings_of
 
@@ -489,6 +493,25 @@ def test_doctor_lists_the_faulty_rows_of_all_and_its_advice_leaves_them_out():
     config = config.model_copy(update={"schedule": config.schedule.model_copy(update={"skip_prompts": skipped})})
     finding = doctor._validation(config, {"train": problems}, sys.maxsize)["tasks"]
     assert finding.verdict == "ok" and "2 of 2 reference solutions pass" in finding.message
+
+
+@pytest.mark.full
+def test_a_row_of_100_mb_is_loaded_checked_and_graded_with_the_default_limits(tmp_path):
+    cases = [{"input": f"{'1 ' * 2_000_000}{number}", "output": str(2_000_000 + number)} for number in range(25)]
+    program, file = "print(sum(map(int, input().split())))", tmp_path / "rows.parquet"
+    row = {"problem": "Add the numbers.", "tests": json.dumps(cases), "solution": program}
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist([row]), file)
+    config = load_config("qwen3_4b_code", [f"data.train={file}", "tasks={}", f"run.dir={tmp_path}/run"])
+    problems = load_tasks(config, "train")
+    (counts,) = findings_of(lambda: check_reward(config, "train", problems))
+    assert "1 of 1 reference solutions pass" in counts.message and len(row["tests"]) > 10**8
+    group = Group(problems["train"][0].as_prompt(), 2)
+    with reward_pool(config.reward) as pool:
+        verdicts = [pool.submit(group, i, Completion(text)) for i, text in enumerate([program, "print(2000000)"])]
+        assert [(one.result().score, one.result().extra) for one in verdicts] == [
+            (1, {}),
+            (0, {"failure": "test 2: wrong output"}),
+        ]
 
 
 def test_tests_that_the_key_leaves_out_are_named():
