@@ -9,12 +9,16 @@ from pathlib import Path
 from typing import Any
 
 from megarl.config import yaml12
-from megarl.migration.shell import Word, words
+from megarl.migration.shell import Command, commands
+from megarl.migration.shell_values import Word, joined
 from megarl.migration.text import one_line, shown
 from megarl.types import UserError
 
 OVERRIDE = re.compile(r"\+{0,2}(\w[\w-]*(?:[.@][\w@-]+)+|model_engine|reward_model|custom_reward_function)=(.*)", re.S)
 WITHIN_TEXT = re.compile(r"(?:^|[\s=-])\+{0,2}((?:actor_rollout_ref|algorithm|critic|data|reward\w*|trainer)\.[\w.]+)=")
+ASSIGNMENT = re.compile(r"\w+=")
+UNKNOWN_ARGUMENTS = re.compile(r"\$\w+|\$[({].*[)}]|`.*`", re.S)
+OPEN_LIST = re.compile(r"\+*\w+\.[\w.]+=[\[{]")
 DELETION = re.compile(r"~\w+(?:\.\w+)+")
 CONFIG_NAME = re.compile(r"(?:--config-name|-cn)(?:=(.*))?", re.S)
 NOT_TEXT = re.compile("|".join(pattern for pattern, _ in yaml12.CORE.values()))
@@ -71,48 +75,58 @@ def _of_yaml(file: str, text: str) -> Settings:
 
 def _of_script(file: str, text: str) -> Settings:
     settings: Settings = {}
-    last: dict[str, Word] = {}
-    for word in _of_the_job(file, [*_joined(words(file, text))]):
+    for word in _of_the_job(file, commands(file, text)):
         where = f"{file}, line {word.line}"
-        found: Settings = {}
         if match := OVERRIDE.fullmatch(word.text):
-            doubt = "only a shell knows this value"
             key, value = match.groups()
-            found = {key: Setting(value, where, doubt)} if word.expands else dict(_parsed(key, value, where))
+            settings |= {key: Setting(value, where, word.doubt)} if word.doubt else dict(_parsed(key, value, where))
         elif name := CONFIG_NAME.fullmatch(word.text):
-            found = {"defaults": Setting([name[1]], where)}
+            settings["defaults"] = Setting([name[1]], where, word.doubt)
         elif DELETION.match(word.text):
-            found = {word.text.partition("=")[0]: Setting(None, where)}
+            settings[word.text.partition("=")[0]] = Setting(None, where, word.doubt)
         else:
-            found = {
-                key: Setting("...", where, "it is inside a longer string") for key in WITHIN_TEXT.findall(word.text)
+            settings |= {
+                key: Setting("...", where, "it is in a longer string") for key in WITHIN_TEXT.findall(word.text)
             }
-        for key, setting in found.items():
-            before = last.get(key)
-            if word.is_conditional and not (before and before.text == word.text and not settings[key].doubt):
-                setting = replace(setting, doubt="only a shell knows whether this line applies")
-            elif before and before.text != word.text and (word.array or before.array):
-                setting = replace(setting, doubt=f"line {before.line} sets it too, and a shell orders the arrays")
-            settings[key], last[key] = setting, word
     return settings
 
 
-def _of_the_job(file: str, found: list[Word]) -> list[Word]:
-    """Return the words without arrays that the script doesn't use. Raises UserError if it starts several jobs."""
-    overrides = [word for word in found if OVERRIDE.fullmatch(word.text)]
-    jobs = sorted({word.program for word in overrides if word.program and not word.is_conditional})
-    if len(jobs) > 1:
-        raise UserError(f"{file}: lines {jobs[0]} and {jobs[1]} each start a job; give --from a copy that has one")
-    arrays = {word.array for word in overrides} - {""}
-    used = arrays & {name for word in found if word.expands for name in re.findall(r"\$\{?(\w+)", word.text)}
-    return [word for word in found if not used or word.array not in arrays - used]
+def _of_the_job(file: str, found: list[Command]) -> Iterator[Word]:
+    """Yield the words that may be the job's overrides. Raises UserError if the script starts several jobs."""
+    found = [replace(one, words=[*_joined(one.words)]) for one in found]
+    jobs = [one for one in found if _has_overrides(one) and _names_a_program(one)]
+    if len(lines := [job.words[0].line for job in jobs if not job.doubt]) > 1:
+        raise UserError(f"{file}: lines {lines[0]} and {lines[1]} each start a job; give --from a copy that has one")
+    for command in (one for one in found if _has_overrides(one) or not _is_assignment(one)):
+        follows_overrides, doubt = False, "" if jobs == [command] else command.doubt  # the only job is the one meant
+        for word in command.words:
+            if follows_overrides and word.doubt and UNKNOWN_ARGUMENTS.fullmatch(word.text):
+                raise UserError(f"{file}, line {word.line}: {shown(word.text)} may add overrides, but {word.doubt}")
+            follows_overrides |= bool(OVERRIDE.fullmatch(word.text))
+            yield replace(word, doubt=word.doubt or doubt)
 
 
-def _joined(found: Iterator[Word]) -> Iterator[Word]:
-    """Turn `--config-name NAME` into one word."""
-    for word in found:
-        name = CONFIG_NAME.fullmatch(word.text)
-        yield replace(word, text=f"{word.text}={next(found, word).text}") if name and name[1] is None else word
+def _has_overrides(command: Command) -> bool:
+    return any(OVERRIDE.fullmatch(word.text) for word in command.words)
+
+
+def _names_a_program(command: Command) -> bool:
+    return any("=" not in word.text and not DELETION.match(word.text) for word in command.words)
+
+
+def _is_assignment(command: Command) -> bool:
+    return all(ASSIGNMENT.match(word.text) for word in command.words)
+
+
+def _joined(words: list[Word]) -> Iterator[Word]:
+    """Turn `--config-name NAME` into one word, and likewise an override whose list has spaces."""
+    rest = iter(words)
+    for word in rest:
+        if (name := CONFIG_NAME.fullmatch(word.text)) and name[1] is None:
+            word = joined([word, next(rest, word)], word.line, "=")
+        while OPEN_LIST.match(word.text) and word.text[-1] not in "]}" and (more := next(rest, None)):
+            word = joined([word, more], word.line, " ")
+        yield word
 
 
 def _parsed(key: str, text: str, where: str) -> Iterator[tuple[str, Setting]]:

@@ -1,140 +1,220 @@
-"""Split a launch script into words, without executing anything. Only the script's own constants are expanded."""
+"""The commands that a launch script would run, found by following its syntax tree. Nothing is executed."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from fnmatch import fnmatchcase
 
+from tree_sitter import Node
+
+from megarl.migration.shell_syntax import line_of, parse, text_of
+from megarl.migration.shell_values import INTEGER, MAX_CHARACTERS, OPERATORS, Variables, Word, joined
 from megarl.types import UserError
 
-OPENS, CLOSES = ("if", "case", "for", "while", "until"), ("fi", "esac", "done")
-BEFORE_COMMAND = ("then", "else", "elif", "do", "{", "!")
-PRINTS = ("echo", "printf")
-HERE_DOCUMENT = re.compile(r"""<<-?[ \t]*['"\\]?([A-Za-z_]\w*)['"]?""")
-EXPANSION = re.compile(r"`|\$[\w{('@*#?$!-]")
-DOTTED = re.compile(r"\+*\w+\.[\w.]+=")
-SETTING = re.compile(r"[+~]*[a-z][^=]*=")  # in the place of a command
-VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)\})")
-ASSIGNMENT = re.compile(r"([A-Za-z_]\w*)=([^\s~]{1,1000})")  # a shell splits a value at spaces, and expands a ~
-ALONE = re.compile(r"[ \t\r]*(?:#.*)?$", re.MULTILINE)
-CLOSING = {"(": ")", "{": "}", "'": "'", "`": "`"}
+COMPARISONS = {"-eq": "==", "-ne": "!=", "-lt": "<", "-le": "<=", "-gt": ">", "-ge": ">="}
+SETS_ANY_VARIABLE = ("source", ".", "eval")
+SETS_ITS_ARGUMENTS = ("read", "readarray", "mapfile", "getopts", "printf", "unset")
+Status = bool | str  # whether a command succeeds, or why that is not known
 
 
 @dataclass(frozen=True)
-class Word:
-    text: str  # without the shell's quotes
-    line: int
-    expands: bool  # it has a variable or a command substitution
-    is_conditional: bool
-    array: str  # the name of the one that it is in
-    program: int  # the line on which its command names a program; 0: it is in a list of overrides, or in an array
+class Command:
+    words: list[Word]
+    doubt: str  # why it may not run
 
 
-def words(file: str, script: str) -> Iterator[Word]:
-    """Yield the words outside comments, here-documents and echo commands. Raises UserError for an unclosed quote."""
-    at, line, depth = 0, 1, 0
-    command = previous = delimiter = array = ""
-    is_guarded, program = False, 0  # guarded: after && or ||
-    constants: dict[str, str] = {}
-    groups = 0  # open braces and parentheses: a function or a subshell
-    while at < len(script):
-        start, character = at, script[at]
-        at += 1
-        if script.startswith("\\\n", start):
-            at += 1
-        elif character == "#":
-            at = _end_of_line(script, start)
-        elif script.startswith("<<<", start):
-            at += 2
-        elif here := HERE_DOCUMENT.match(script, start):
-            delimiter, at = here[1], here.end()
-        elif character == "\n" and delimiter:
-            end = re.compile(rf"^\t*{delimiter}$", re.MULTILINE).search(script, at)
-            delimiter, at = "", end.end() if end else len(script)
-        elif character in "\n;&|()":
-            if character in "()":
-                groups += 0 if depth else 1 if character == "(" else -1
-                is_array = character == "(" and previous.endswith("=") and script[start - 1] == "="
-                array = previous.rstrip("+=") if is_array else ""
-            if not array:
-                continues = character == "\n" and script[max(start - 80, 0) : start].rstrip().endswith(("&&", "||"))
-                command, is_guarded = "", character in "&|" or continues
-        elif not character.isspace() and character not in "<>":
-            try:
-                previous, expands, at = _word(script, start, constants)
-            except IndexError:
-                raise UserError(f"{file}, line {line}: a quote or bracket is never closed; close it") from None
-            if not command and not array:
-                groups += (previous == "{") - (previous == "}")
-                is_certain = not (depth or groups or is_guarded or expands) and ALONE.match(script, at)
-                if previous in ("source", ".", "eval"):
-                    constants.clear()
-                elif is_certain and (given := ASSIGNMENT.fullmatch(previous)) and _is_set_once(script, given[1]):
-                    constants[given[1]] = given[2]
-            elif command == "function":
-                groups += previous == "{"
-            if not command and not array and previous not in BEFORE_COMMAND:
-                command, program = previous, 0 if SETTING.match(previous) else line
-                depth = max(depth + (command in OPENS) - (command in CLOSES), 0)
-            if command not in PRINTS:
-                yield Word(
-                    previous, line, expands, depth > 0 or bool(array) and is_guarded, array, program * (not array)
-                )
-        line += script.count("\n", start, at)
+def commands(file: str, script: str) -> list[Command]:
+    """Raises UserError. An assignment counts as a command too, because a list of overrides can't be told from one."""
+    reader = _Reader(Variables(file))
+    try:
+        reader.run(parse(file, script))
+    except RecursionError:
+        raise UserError(f"{file} is nested too deeply; give --from a list of its overrides") from None
+    return reader.commands
 
 
-def _is_set_once(script: str, name: str) -> bool:
-    otherwise = (
-        rf"^[^#\n]*\b(?:for|select|read|readarray|mapfile|getopts|unset|let|printf)\s.*\b{name}\b|\(\(.*\b{name}\b"
-    )
-    return len(re.findall(rf"(?<![\w.]){name}(?:\+?=|\[)", script)) == 1 and not re.search(otherwise, script, re.M)
+class _Reader:
+    """Takes the branches that the script would take. Where they are unknown, it takes all, and doubts their effects."""
 
+    def __init__(self, variables: Variables) -> None:
+        self.variables, self.commands = variables, list[Command]()
+        self._functions: dict[str, Node] = {}
 
-def _end_of_line(script: str, at: int) -> int:
-    end = script.find("\n", at)
-    return len(script) if end < 0 else end
+    def run(self, node: Node) -> Status:
+        self.variables.count(node)
+        children, unknown = node.named_children, self.variables.unknown(node).doubt
+        match node.type:
+            case "command" | "unset_command":
+                return self._command(node, [])
+            case "redirected_statement" if children[0].type == "command":  # arguments may follow a redirection
+                later = [word for one in children[1:] for word in one.children_by_field_name("destination")[1:]]
+                return self._command(children[0], later)
+            case "variable_assignment":
+                self._assign(node, values := self._assigned(node))
+                return joined(values, 0).doubt or True
+            case "declaration_command":  # export expands all its arguments first
+                assignments = [child for child in children if child.type == "variable_assignment"]
+                for one, values in [(one, self._assigned(one)) for one in assignments]:
+                    self._assign(one, values)
+            case "function_definition":
+                self._functions[text_of(children[0])] = children[-1]
+            case "if_statement":
+                self._if(node, [child for child in children if child.type in ("elif_clause", "else_clause")])
+            case "case_statement":
+                self._case(children[0], [child for child in children if child.type == "case_item"])
+            case "test_command":
+                return self._test(node)
+            case "list":
+                return self._list(children[0], node.children[1].type == "&&", children[-1])
+            case "negated_command":
+                return status if isinstance(status := self.run(children[0]), str) else not status
+            case "compound_statement" if node.children[0].type == "((":
+                if not (value := self.variables.number(children[0])).doubt and len(children) == 1:
+                    return value.text != "0"
+                self._forget(node, unknown)
+            case "for_statement" | "c_style_for_statement" | "while_statement":
+                self._forget(node, unknown)
+                with self._doubting(unknown):
+                    self._all(children)
+            case "subshell" | "pipeline":
+                before = dict(self.variables.assigned)
+                self._all(children)
+                self.variables.assigned = before
+            case "program" | "compound_statement" | "do_group" | "else_clause" | "redirected_statement":
+                return self._all(children)
+            case "variable_assignments":
+                self._all(children)
+        return unknown
 
+    def _all(self, nodes: Sequence[Node]) -> Status:
+        return [True, *(self.run(node) for node in nodes if node.type != "comment")][-1]
 
-def _word(script: str, at: int, constants: dict[str, str]) -> tuple[str, bool, int]:
-    """Return the text of the word that starts here, whether it expands, and its end.
+    @contextmanager
+    def _doubting(self, status: Status) -> Iterator[None]:
+        before = self.variables.doubt
+        self.variables.doubt = before or (status if isinstance(status, str) else "")
+        yield
+        self.variables.doubt = before
 
-    Unlike in a shell, spaces within the brackets of an override's list don't end it.
-    """
-    text, quote, brackets, expands = "", "", 0, False
-    while quote or at < len(script):
-        character, end = script[at], at + 1
-        if character == quote:
-            quote = ""
-        elif quote == "'":
-            text += character
-        elif character == "\\" and (not quote or script[end] in '$`"\\\n'):
-            text, end = text + script[end : end + 1].strip("\n"), end + 1
-        elif (named := VARIABLE.match(script, at)) and (value := constants.get(named[1] or named[2])):
-            text, end = text + value, named.end()
-        elif EXPANSION.match(script, at) and not (quote and script.startswith("$'", at)):
-            end = _end_of_expansion(script, at)
-            text, expands = text + script[at:end], True
-        elif quote:
-            text += character
-        elif character in "'\"":
-            quote = character
-        elif character in "\n;&|()<>" or character.isspace() and brackets <= 0:
-            break
+    def _command(self, node: Node, later: list[Node]) -> Status:
+        unknown, parts = self.variables.unknown(node).doubt, [*node.children, *later]
+        parts = [part.children[0] if part.type == "command_name" else part for part in parts]
+        words: list[Word] = []
+        for part in parts:
+            if part.type == "variable_assignment":  # for this command alone
+                words.append(_as_override(part, joined(self._assigned(part), 0)))
+            elif not part.type.endswith("redirect"):
+                words += self.variables.arguments(part)
+        program = words[0].text if words else ""
+        if program in SETS_ANY_VARIABLE and not words[-1].text.endswith("/activate"):
+            doubt = f"line {line_of(node)} may set any variable: run it in your shell, and remove it from a copy"
+            self.variables.doubt_of_others = doubt
+            self._doubt([name for name in self.variables.assigned if name.isidentifier()], line_of(node), doubt)
+        elif program in SETS_ITS_ARGUMENTS:
+            self._doubt([word.text for word in words[1:]], line_of(node), unknown)
+        elif body := self._functions.get(program):
+            positional = {"@": words[1:], **{str(i): words[i : i + 1] for i in range(1, 10)}}
+            before = {name: self.variables.assigned.get(name, []) for name in positional}
+            self.variables.assigned |= positional
+            self.run(body)
+            self.variables.assigned |= before
+        elif words and program != "echo":
+            self.commands.append(Command(words, self.variables.doubt))
+        return {"true": True, "false": False}.get(program, unknown)
+
+    def _assigned(self, node: Node) -> list[Word]:
+        if (value := node.child_by_field_name("value")) is None:
+            return [Word("", line_of(node))]
+        if value.type != "array":
+            return [self.variables.word(value)]
+        parts = [part for part in value.named_children if part.type != "comment"]
+        return [word for part in parts for word in self.variables.arguments(part)]
+
+    def _assign(self, node: Node, new: list[Word]) -> None:
+        target, line, doubt = node.children[0], line_of(node), self.variables.doubt
+        if target.type == "subscript":
+            return self._doubt([text_of(target.children[0])], line, self.variables.unknown(node).doubt)
+        name, is_array = text_of(target), node.children[-1].type == "array"
+        old = self.variables.get(name, line)
+        if node.children[1].type == "+=":
+            new = [replace(word, doubt=word.doubt or doubt) for word in new]
+            new = old + new if is_array else [joined(old + new, line)]
+        elif doubt and [word.text for word in old] != [word.text for word in new]:  # it may hold either
+            either = [replace(word, doubt=doubt) for word in old + new]
+            new = either if is_array else [joined(either, line, " ")]
         else:
-            brackets += (character in "[{" and bool(DOTTED.match(text))) - (character in "]}")
-            text += character
-        at = end
-    return text, expands, at
+            new = old if doubt else new
+        if sum(len(word.text) + 1 for word in new) > MAX_CHARACTERS:
+            raise UserError(f"{self.variables.file}, line {line}: {name} is too long; shorten it")
+        self.variables.assigned[name] = new
+        if not is_array:
+            self.commands.append(Command([_as_override(node, new[0])], doubt))
+
+    def _doubt(self, names: list[str], line: int, doubt: str) -> None:
+        for name in names:
+            words = self.variables.get(name, line) or [Word(f"${name}", line)]
+            self.variables.assigned[name] = [replace(word, doubt=word.doubt or doubt) for word in words]
+
+    def _forget(self, node: Node, doubt: str) -> None:
+        """Doubt the variables that a loop or a calculation may change."""
+        if node.type == "variable_name" and node.parent and "expansion" not in node.parent.type:
+            self._doubt([text_of(node)], line_of(node), doubt)
+        for child in node.named_children:
+            self._forget(child, doubt)
+
+    def _if(self, node: Node, others: list[Node]) -> None:
+        then = next(child.start_byte for child in node.children if child.type == "then")
+        own = [child for child in node.named_children if child not in others]
+        status = self._all([child for child in own if child.start_byte < then])
+        with self._doubting(status):
+            if status is not False:
+                self._all([child for child in own if child.start_byte > then])
+            if status is not True and others and others[0].type == "elif_clause":
+                self._if(others[0], others[1:])
+            elif status is not True:
+                self._all(others)
+
+    def _case(self, subject: Node, items: list[Node]) -> None:
+        value = self.variables.word(subject, is_operand=True)
+        doubt = value.doubt
+        for item in items:
+            patterns = [self.variables.word(one) for one in item.children_by_field_name("value")]
+            doubt = doubt or joined(patterns, 0).doubt
+            if doubt or any(fnmatchcase(value.text, pattern.text) for pattern in patterns):
+                with self._doubting(doubt):
+                    self._all([one for one in item.named_children if one not in item.children_by_field_name("value")])
+                if not doubt:
+                    return
+
+    def _list(self, left: Node, is_and: bool, right: Node) -> Status:
+        if (first := self.run(left)) is (not is_and):
+            return first
+        with self._doubting(first):
+            second = self.run(right)
+        return second if first is is_and or second is (not is_and) else first
+
+    def _test(self, node: Node) -> Status:
+        words = [self.variables.word(part, is_operand=True) for one in node.children[1:-1] for part in _leaves(one)]
+        if doubt := joined(words, 0).doubt:
+            return doubt
+        match [word.text for word in words]:
+            case [text] | ["-n", text]:
+                return bool(text)
+            case ["-z", text]:
+                return not text
+            case [left, "=" | "==" | "!=" as sign, right] if not {*"*?["} & {*right}:
+                return (left == right) != (sign == "!=")
+            case [left, sign, right] if sign in COMPARISONS and INTEGER.fullmatch(left) and INTEGER.fullmatch(right):
+                return bool(OPERATORS[COMPARISONS[sign]](int(left), int(right)))
+        return self.variables.unknown(node).doubt
 
 
-def _end_of_expansion(script: str, at: int) -> int:
-    at += script[at] == "$"
-    opening, depth = script[at], 1
-    while opening in CLOSING and depth:
-        at += 1
-        if script[at] == "\\":
-            at += 1
-        else:
-            depth += -1 if script[at] == CLOSING[opening] else script[at] == opening
-    return at + 1
+def _as_override(assignment: Node, value: Word) -> Word:
+    return Word(f"{text_of(assignment.children[0])}={value.text}", line_of(assignment), value.doubt)
+
+
+def _leaves(node: Node) -> list[Node]:
+    is_expression = node.type in ("binary_expression", "unary_expression")
+    return [leaf for child in node.children for leaf in _leaves(child)] if is_expression else [node]

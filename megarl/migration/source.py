@@ -41,6 +41,7 @@ class Source:
     def __init__(self, file: str, settings: Settings, keys: Keys) -> None:
         self.file, self.settings, self.keys = file, settings, keys
         self.mistakes: dict[str, str] = {}  # key -> its line
+        self.unknown: list[str] = []  # keys that the trainer doesn't have
         self._used: set[str] = set()
 
     def get(self, key: str, kind: type[T]) -> T:
@@ -115,6 +116,7 @@ class Source:
             if key in keys.defaults or any(fnmatchcase(key, pattern) for pattern in (*keys.irrelevant, *unused)):
                 found.append(key)
             elif fixed is None:
+                self.unknown.append(key)
                 known = [name for name in (*keys.defaults, *keys.fixed, *keys.irrelevant) if "*" not in name]
                 close = [f", did you mean {name}?" for name in difflib.get_close_matches(key, known, 1, 0.9)]
                 self.refuse(key, f"not a known key of {keys.trainer}{''.join(close)}; to drop it, append {key}=")

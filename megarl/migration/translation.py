@@ -10,9 +10,11 @@ from megarl.migration import trl, trl_keys, verl, verl_keys
 from megarl.migration.common import ImageFinder, unread
 from megarl.migration.draft import Draft
 from megarl.migration.reading import read
-from megarl.migration.text import one_line
+from megarl.migration.source import Source
+from megarl.migration.text import one_line, shown
 from megarl.types import UserError
 
+OF_RL_JOBS = ("actor_rollout_ref.", "algorithm.", "reward_funcs", "reward_model", "num_generations", "max_completion_")
 VERL_SECTIONS = {key.partition(".")[0] for key in (*verl_keys.DEFAULTS, *verl_keys.RENAMED)}
 
 
@@ -25,9 +27,8 @@ def translate(path: Path, overrides: list[str], run_folder: str, find_images: Im
         draft = verl.translate(file, settings, overrides, find_images)
     else:
         raise UserError(f"{file} has no key of {verl_keys.KEYS.trainer} or {trl_keys.KEYS.trainer}; give their config")
-    if mistakes := draft.source.mistakes:
-        in_order = {key: mistakes[key] for key in draft.source.settings if key in mistakes} | mistakes
-        raise UserError("\n".join(in_order.values()))
+    if draft.source.mistakes:
+        raise UserError("\n".join(_causes(draft.source)))
     draft.set("run.dir", run_folder)
     draft.steps.append("Check the layout for your GPUs with megarl plan, and the rest with megarl doctor.")
     try:
@@ -37,6 +38,25 @@ def translate(path: Path, overrides: list[str], run_folder: str, find_images: Im
     except UserError as error:
         raise UserError("\n".join(_traced(draft, line) for line in str(error).splitlines())) from None
     return draft
+
+
+def _causes(source: Source) -> list[str]:
+    """Return the mistakes in the file's order, with one line for those that have one cause."""
+    if len(source.unknown) > 2 and not any(key.startswith(OF_RL_JOBS) for key in source.settings):
+        return [
+            f"{source.file} is not an RL job of {source.keys.trainer}: it has no rollout or reward, and keys such as "
+            f"{shown(source.unknown[0])}; megarl translates only verl's main_ppo and TRL's GRPO: start from megarl init"
+        ]
+    if backend := next((source.mistakes[key] for key in verl.BACKEND_KEYS if key in source.mistakes), None):
+        return [backend]
+    by_cause: dict[str, list[str]] = {}
+    for key in [*dict.fromkeys(key for key in (*source.settings, *source.mistakes) if key in source.mistakes)]:
+        doubt = source.settings[key].doubt if key in source.settings else ""
+        by_cause.setdefault(doubt if doubt and doubt in source.mistakes[key] else key, []).append(key)
+    return [
+        source.mistakes[first] + one_line(f", and likewise {', '.join(others)}") * bool(others)
+        for first, *others in by_cause.values()
+    ]
 
 
 def _traced(draft: Draft, mistake: str) -> str:

@@ -18,6 +18,7 @@ from megarl.migration.verl_releases import GRAD_CLIP, GREEDY_VALIDATION, release
 from megarl.migration.verl_reward import translate_reward
 
 BASE_CONFIGS = ("_self_", "ppo_trainer", "ppo_megatron_trainer")
+BACKEND_KEYS = ("model_engine", f"{ACTOR}.strategy")  # another backend has keys of its own
 LAYOUT = ("tensor_model", "pipeline_model", "context", "expert_model", "expert_tensor")
 BATCH, MINI_BATCH, STEPS = "data.train_batch_size", f"{ACTOR}.ppo_mini_batch_size", "trainer.total_training_steps"
 ADAPTER = f"{MODEL}.lora_adapter_path"

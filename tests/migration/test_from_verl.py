@@ -146,10 +146,31 @@ def test_what_has_no_equivalent_gets_one_line_with_file_and_key(given, key):
     assert re.match(rf"job.sh(, line 5)?: {key}[=:]", line)
 
 
+def test_values_that_lack_one_variable_get_one_line_whose_advice_works(monkeypatch):
+    text = f"SIZE=${{SIZE:-$(nproc)}}\n{GRPO}data.train_batch_size=$((2 * SIZE)) {ACTOR}.ppo_mini_batch_size=$SIZE"
+    (line,) = refusals(text)
+    assert "$SIZE, which you can export" in line and line.endswith(f"likewise {ACTOR}.ppo_mini_batch_size")
+    monkeypatch.setenv("SIZE", "8")
+    assert translated(text).schedule.prompts_per_step == 16
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("torchrun -m verl.trainer.sft_trainer data.train_files=a model.path=b optim.lr=1 engine.x=1", "not an RL job"),
+        ("base_model: a\nlearning_rate: 1e-5\nsequence_len: 8\nsample_packing: true\nval_set_size: 0", "not an RL job"),
+        (f"{GRPO}model_engine=veomni\n{ACTOR}.veomni.param_offload=true", "model_engine=veomni: .* dp, megatron"),
+    ],
+)
+def test_a_file_of_another_kind_gets_one_line(text, said):
+    (line,) = refusals(text)
+    assert re.search(said, line)
+
+
 def test_every_mistake_is_named_and_its_advice_works():
     text = f"{GRPO}data.train_batch_size=$BATCH\n{ACTOR}.clip_ratio_hihg=0.3\ntrainer.experiment_name=$(date)\n"
     assert refusals(text) == [
-        "job.sh, line 5: data.train_batch_size=$BATCH: only a shell knows this value; append "
+        "job.sh, line 5: data.train_batch_size=$BATCH: the script doesn't set $BATCH, which you can export; append "
         "data.train_batch_size=VALUE to the command",
         f"job.sh, line 6: {ACTOR}.clip_ratio_hihg=0.3: not a known key of verl 0.9.1, did you mean "
         f"{ACTOR}.clip_ratio_high?; to drop it, append {ACTOR}.clip_ratio_hihg=",

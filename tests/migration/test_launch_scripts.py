@@ -1,5 +1,7 @@
 """Launch scripts and files of overrides: what is read, and that nothing is guessed."""
 
+import subprocess
+
 import pytest
 
 from megarl.migration.reading import overridden, read
@@ -37,7 +39,8 @@ END
 
 
 @pytest.mark.parametrize(
-    "value", ["$N", "${N:-${M:-4}}", '"$HOME/x y"', "$(touch made; echo 4)", "`touch made`", "$((2 * (1 + 1)))", "$1"]
+    "value",
+    ["$N", "${N:-$M}", '"$N/x y"', "$(touch made; echo 4)", "`touch made`", "$((2 * N))", "$((1 / 0))", "$1", "${0%x}"],
 )
 def test_an_expansion_is_neither_run_nor_taken_for_a_value(settings, tmp_path, value):
     found = settings(f"a.first={value} a.second=2\n")
@@ -47,16 +50,53 @@ def test_an_expansion_is_neither_run_nor_taken_for_a_value(settings, tmp_path, v
 @pytest.mark.parametrize(
     "text",
     [
-        'if [ "$X" = 1 ]; then\n  MORE+=(data.key=1)\nfi',
-        'case "$X" in\n  one) MORE+=(\n data.key=1\n) ;;\nesac',
-        '[ -n "$X" ] &&\n MORE+=(data.key=1)',
-        "ONE=(data.key=1)\nTWO=(data.key=2)",
-        'MORE="--flag data.key=1"',
+        "if [ -d /x ]; then\n  MORE+=(data.key=1)\nfi",
+        "if ls; then MORE=(data.key=1); else MORE=(data.other=1); fi",
+        "if ls; then MORE=data.key=1; else MORE=data.other=1; fi",
+        'case "$(hostname)" in\n  one) MORE+=(\n data.key=1\n) ;;\nesac',
+        "ls &&\n MORE+=(data.key=1)",
+        "for i in 1 2; do MORE+=(data.key=$i); done",
+        'bash -c "python --flag data.key=1"',
     ],
 )
-def test_what_depends_on_the_shells_control_flow_is_not_guessed(settings, text):
-    found = settings(f"{text}\nLAST=(data.after=1)")
+def test_what_depends_on_a_commands_result_is_not_guessed(settings, text):
+    found = settings(f"{text}\npython -m t ${{MORE[@]}} data.after=1")
     assert found["data.key"].doubt and not found["data.after"].doubt
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("exported", [{}, {"SIZE": "3", "KIND": "b"}, {"SIZE": "", "KIND": "other", "EMPTY": ""}])
+def test_a_script_is_read_as_bash_runs_it(settings, monkeypatch, exported):
+    script = r"""
+        set -eo pipefail
+        SIZE=${SIZE:-${FALLBACK:-4}} NAME=old
+        export NAME="run ${KIND:-a}  $((SIZE + 1))" BEFORE=$NAME
+        : "${RATE:=1e-6}"
+        length=$(( (SIZE + 2) * 1024 / 3 % 1000 )); length+=0
+        MORE=(); flags="f.one=1 f.two=${EMPTY-unset}${KIND:+set}"
+        case "${KIND:-a}" in
+            a | c) MORE+=(k.kind=first) ;;
+            b*) MORE+=(k.kind=second "k.name=$NAME") ;;
+            *) if [ -z "$EMPTY" ] && { [ "$SIZE" -gt 4 ] || [[ $KIND == other ]]; }; then MORE=(k.kind=last); fi ;;
+        esac
+        if (( SIZE % 2 != 0 )); then split=odd; elif ! [ "$KIND" = other ]; then split=even; else split=other; fi
+        [ "$SIZE" -gt 3 ] && large=yes || large=no
+        (large=subshell)
+        launch() { python -m t a.first=$1 a.second=${2:-none} "${MORE[@]}" $flags 2>&1 a.last="\"$RATE\" \$x"; }
+        MORE+=(a.length=$length a.split=$split a.large=$large a.name="${NAME}"x a.files="['${HOME}/a', '$HOME/b']")
+        launch "$SIZE$BEFORE" "${@:2}" | cat
+    """
+    for name, value in exported.items():
+        monkeypatch.setenv(name, value)
+    printed = subprocess.check_output(["bash", "-c", f"python() {{ printf '%q\\n' \"$@\"; }}\n{script}"], text=True)
+    found, expected = ({key: (one.value, one.doubt) for key, one in settings(x).items()} for x in (script, printed))
+    assert found == expected and len(found) >= 11
+
+
+def test_a_secret_of_the_environment_is_not_copied(settings, monkeypatch):
+    monkeypatch.setenv("JUDGE_API_KEY", "sk-4fj29dkq81mzp0a7")
+    found = settings("key=${JUDGE_API_KEY:-none}\npython -m t a.key=$key")["a.key"]
+    assert found.value == "$JUDGE_API_KEY" and "secret" in found.doubt
 
 
 def test_the_last_override_wins_and_then_the_command_line(settings):
@@ -69,7 +109,17 @@ def test_the_last_override_wins_and_then_the_command_line(settings):
 
 @pytest.mark.parametrize(
     ("text", "said"),
-    [("a.x=1\na.y='open\n", "job.sh, line 2: a quote"), ("a.x=$(open", "line 1: a quote"), ("ls\n", "has no settings")],
+    [
+        ("a.x=1\na.y='open\n", "job.sh, line 2: a quote"),
+        ("a.x=$(open", "line 1: a quote"),
+        ("ls\n", "has no settings"),
+        ("python -m t a.x=1 $(cat more)", "may add overrides"),
+        ("a=xx\n" + "a=$a$a\n" * 60, "characters; shorten it"),
+        ("a=(x)\n" + "a+=(${a[@]})\n" * 60, "too long"),
+        ("f() { f; }\nf", "nested too deeply"),
+        ("f0() { x; }\n" + "".join(f"f{i + 1}() {{ f{i}; f{i}; }}\n" for i in range(40)) + "f40", "too long"),
+    ],
+    ids=lambda text: text[:20],
 )
 def test_a_file_that_cannot_be_read_gets_one_line(settings, text, said):
     with pytest.raises(UserError, match=said):
@@ -79,6 +129,7 @@ def test_a_file_that_cannot_be_read_gets_one_line(settings, text, said):
 def test_only_the_overrides_of_one_job_count(settings):
     used = 'ONE=(a.x=1)\nMORE+=(a.y=2)\nUNUSED=(a.x=3 a.z=3)\nV=1 python -m t "${ONE[@]}" ${MORE[*]} # "${UNUSED[@]}"'
     assert {key: (one.value, one.doubt) for key, one in settings(used).items()} == {"a.x": (1, ""), "a.y": (2, "")}
+    assert list(settings("a=1 b=2 # both\noptim@a.optim=$b\n").values())[0].value == 2
     assert len(settings("model_engine=megatron\n+a.x=1 a.y=2\npython -m t a.z=3\n")) == 4
     with pytest.raises(UserError, match="lines 1 and 3 each start a job"):
         settings("V=1 python -m sft \\\n a.x=1\npython -m rl a.y=2\n")
@@ -98,15 +149,15 @@ def test_a_scripts_constants_are_expanded(settings):
         "if x; then\nn=4\nfi",
         "x &&\nn=4",
         "n=4 ls",
-        "n=${n:-4}",
         "n=4\nread n",
         "n=4\n((n++))",
         "n=4\nsource other.sh",
         "f() {\nn=4\n}",
         "function f {\nn=4\n}",
         "(\nn=4\n)",
-        "n='4 a.m=1'",
-        "n=4\nn+=0",
+        "n=4\nunset n",
+        "source other.sh\nn=${n:-4}",
+        "n=4\nwhile x; do m=$n; n=5; done; n=$m",
     ],
 )
 def test_a_variable_that_may_have_another_value_is_not_expanded(settings, text):
