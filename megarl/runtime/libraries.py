@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from megarl.runtime.library_uses import broken_uses
 from megarl.runtime.patch_targets import TARGETS
 from megarl.runtime.patches import expect, folder_of
 from megarl.runtime.versions import LIBRARIES, described, imported_version, installation, satisfies
@@ -12,12 +11,11 @@ from megarl.types import UserError
 
 COMMON = ("torch", "transformers")
 LEARNER, ENGINES = (*COMMON, "megatron-core"), (*COMMON, "vllm")
-UNSTABLE = ("megatron-core", "vllm")  # whose public names change from one release to the next
 
 
 def check_libraries(*names: str) -> None:
     """Raise UserError if one of these keys of LIBRARIES is missing, of a release that can't work, or has changed what
-    every run patches. Of an untested Megatron or vLLM, everything that megarl imports is checked too."""
+    every run patches."""
     for name in names:
         library = LIBRARIES[name]
         if not folder_of(library.package):
@@ -25,8 +23,6 @@ def check_libraries(*names: str) -> None:
         if not satisfies(imported_version(name), library.works):
             raise UserError(f"{described(name)} is not supported: megarl needs {library.works}; {installation(name)}")
         expect(*(key for key, target in TARGETS.items() if target.library == name and target.always))
-        if name in UNSTABLE and not _is_tested(name) and (broken := broken_uses(library.package)):
-            raise UserError(f"{described(name)} is not supported: {broken[0]}; {installation(name)}")
 
 
 def untested(names: Iterable[str]) -> list[str]:

@@ -14,7 +14,6 @@ from megarl import cli
 from megarl.commands import doctor
 from megarl.config import load_config
 from megarl.preflight.machine import check_packages
-from megarl.runtime import libraries
 from megarl.runtime.libraries import check_libraries
 from megarl.runtime.patches import change_of
 from megarl.runtime.processes import python_command, python_path
@@ -120,15 +119,6 @@ def test_a_checkout_on_the_path_counts_instead_of_the_installed_megatron(site, m
 def test_installing_megarl_keeps_a_containers_build(name, version):
     needed = map(Requirement, tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"])
     assert next(wanted for wanted in needed if wanted.name == name).specifier.contains(version, prereleases=True)
-
-
-def test_an_untested_release_is_refused_if_it_lacks_what_megarl_imports(site, monkeypatch):
-    monkeypatch.setattr(libraries, "broken_uses", lambda package: [f"{package}.LLM is missing"])
-    check_libraries("vllm")
-    distribution(site, "vllm", "0.33.0")
-    imported_version.cache_clear()
-    with pytest.raises(UserError, match="^vllm 0.33.0 is not supported: vllm.LLM is missing; install"):
-        check_libraries("vllm")
 
 
 def test_a_build_without_a_version_need_not_have_a_later_releases_targets(site):
