@@ -21,7 +21,7 @@ UNKNOWN_ARGUMENTS = re.compile(r"\$\w+|\$[({].*[)}]|`.*`", re.S)
 OPEN_LIST = re.compile(r"\+*\w+\.[\w.]+=[\[{]")
 DELETION = re.compile(r"~\w+(?:\.\w+)+")
 CONFIG_NAME = re.compile(r"(?:--config-name|-cn)(?:=(.*))?", re.S)
-NOT_TEXT = re.compile("|".join(pattern for pattern, _ in yaml12.CORE.values()))
+NOT_TEXT = re.compile("|".join(yaml12.CORE.values()))
 YAML_KEY = re.compile(r"""[\w."'-]+:(?:\s|$)|---|\{\s*"|\{\s*$""")
 
 
