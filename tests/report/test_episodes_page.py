@@ -58,6 +58,7 @@ def run(group, tmp_path):
 
 def test_metrics_are_means_over_the_samples_that_are_episodes(group):
     counts = {"episode/branches": (3 + 1) / 2, "episode/tool_calls": 3 / 2, "episode/tool_errors": 1 / 2}
+    counts |= {"episode/parse_timeouts": 0, "time/parsing": 0}
     assert episode_metrics(group.samples) == counts | {"episode/turn_rewards": 1.25 / 2, "time/tools": 3 / 2}
     assert "episode/turn_rewards" not in episode_metrics(group.samples[1:])
     assert episode_metrics(group.samples[2:]) == {}
