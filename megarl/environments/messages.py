@@ -270,6 +270,12 @@ class Metric:
 
 
 @dataclass(frozen=True)
+class Feedback:
+    number: int
+    text: str  # for the teacher alone
+
+
+@dataclass(frozen=True)
 class Tested:
     number: int
     output: str  # the end of what the task's tests have printed

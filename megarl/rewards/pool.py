@@ -27,7 +27,7 @@ from megarl.rewards.votes import set_votes
 from megarl.runtime.harmful import Harmful
 from megarl.runtime.log import CORRECTED
 from megarl.runtime.terminal import harmful, warn_once
-from megarl.types import Prompt, RewardStatus, SampleGroup, UserError
+from megarl.types import FEEDBACK, Prompt, RewardStatus, SampleGroup, UserError
 from megarl.workers.background import Background
 from megarl.workers.parcels import Shared
 from megarl.workers.process import Node
@@ -317,6 +317,10 @@ class RewardPool:
                 is_caused = any(part_verdict.caused_failure for part_verdict in verdicts.values())
                 return Verdict(verdict.status, None, f"{name}: {verdict.reason}", caused_failure=is_caused)
         extra = {key: value for verdict in verdicts.values() for key, value in verdict.extra.items()}
+        if FEEDBACK in extra:
+            extra[FEEDBACK] = "\n".join(
+                str(part.extra[FEEDBACK]) for part in verdicts.values() if part.extra.get(FEEDBACK)
+            )
         decided = {
             name: _unless_restated(self._parts[name], verdict, prompt)
             for name, verdict in verdicts.items()

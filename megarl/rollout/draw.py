@@ -24,7 +24,7 @@ from megarl.rollout.grading import Grading, reward_input
 from megarl.rollout.task import Task
 from megarl.run.stopping import got_sigterm
 from megarl.runtime.batcher import Batcher
-from megarl.types import Prompt, SampleGroup
+from megarl.types import FEEDBACK, Prompt, SampleGroup
 
 T = TypeVar("T")
 ADDED = "added"  # the first element of the seed of the samples that recipe.group_hook adds
@@ -78,7 +78,7 @@ class TaskDraw:
                 extracted=verdict.extracted,
                 reason=verdict.reason if verdict.status.failed else None,
                 caused_failure=verdict.caused_failure,
-                extra=verdict.extra,
+                extra=verdict.extra | _feedback_of_environment(responses[place]),
                 seed=requests[place].seed,
             )
             for place, (text, verdict) in enumerate(graded)
@@ -93,6 +93,12 @@ class TaskDraw:
         ]
         score_unscored(groups, reward.truncated_score, across_prompts=self.step != NO_STEP)
         return groups
+
+
+def _feedback_of_environment(response: Response) -> dict[str, str]:
+    """Return the entry of Sample.extra for the feedback that an episode's environment has given, if there is any."""
+    episode = response.episode or {}
+    return {FEEDBACK: episode[FEEDBACK]} if FEEDBACK in episode else {}
 
 
 def _seeded_by_content(request: Request, response: Response | None) -> Request:

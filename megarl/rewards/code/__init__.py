@@ -12,7 +12,7 @@ from collections.abc import Generator
 from contextlib import closing
 from dataclasses import replace
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from megarl.plugins.loader import Unusable
 from megarl.rewards.code.cases import Asserts, Calls, Exchanges, Tests, tests_of
@@ -23,7 +23,7 @@ from megarl.rewards.code.sandbox import Case, Sandbox, SetupFailed
 from megarl.rewards.code.single_tests import single_tests
 from megarl.rewards.code.source import imports_for, is_given_to_tests, names_in, preloads_for, reading
 from megarl.rewards.scoring import Batch, Limits, Score, Scorer, Settings, columns_of
-from megarl.types import Prompt
+from megarl.types import FEEDBACK, Prompt
 
 # Failures that are never blamed on the tests' set-up, and tests that can reach the program without naming its parts.
 OF_PROGRAM = re.compile(r"AssertionError|Failed|SyntaxError|NameError|TypeError|time limit|.*'(?:solution|__main__)'")
@@ -31,6 +31,14 @@ INSPECTS = re.compile(
     r"\b(?:globals|locals|vars|dir|eval|exec|\w+attr|inspect|subprocess|runpy|importlib|__dict__|__file__|solution\.py)\b"
 )
 _MOST_TIMEOUTS = 3  # with partial credit; a program's remaining tests then count as failed
+_SHOWN = 300  # characters of a test's line, input or output in the feedback
+
+
+class Failure(NamedTuple):
+    """A test that a program has failed."""
+
+    reason: str
+    test: str = ""  # its line of code, or its input, expected output and the program's output; empty: unknown
 
 
 def limits(given: Limits, settings: Settings) -> Limits:
@@ -49,22 +57,24 @@ def scorer(settings: Settings) -> Scorer:
         program = program_in(batch.completions[0].text, tests.starter)
         try:
             failure = failure_of(sandbox, program, tests, code.get("tolerance", TOLERANCE))
-            if failure and isinstance(tests, Asserts) and _is_of_setup(failure, sandbox, tests, batch.prompt):
-                raise SetupFailed(failure)
+            if failure and isinstance(tests, Asserts) and _is_of_setup(failure.reason, sandbox, tests, batch.prompt):
+                raise SetupFailed(failure.reason)
             has_credit = failure and code.get("partial_credit")
             credit = _passed_share(sandbox, program, tests, code.get("tolerance", TOLERANCE)) if has_credit else 0.0
         except SetupFailed as error:
             return [Score(None, f"the tests' set-up fails under {sandbox.python}: {error}")]
-        return [Score(credit, extra={"failure": failure}) if failure else Score(1.0)]
+        if not failure:
+            return [Score(1.0)]
+        return [Score(credit, extra={"failure": failure.reason, FEEDBACK: "\n".join(failure).strip()})]
 
     return Scorer(score)
 
 
-def failure_of(sandbox: Sandbox, program: str, tests: Tests, tolerance: float = TOLERANCE) -> str | None:
-    """Return why the program fails its first failed test, or None. Raises NotStarted if the tests didn't run."""
+def failure_of(sandbox: Sandbox, program: str, tests: Tests, tolerance: float = TOLERANCE) -> Failure | None:
+    """Return the first test that the program fails, or None. Raises NotStarted if the tests didn't run."""
     job = _job(program, tests)
     if isinstance(tests, Asserts):
-        return sandbox.run(job).failure
+        return _failed_assert(sandbox, job, tests)
     with reading():
         failure = _failed_case(sandbox, job, tests, tolerance)
         if failure and isinstance(tests, Calls) and (other := tests.restored()) != tests:
@@ -87,37 +97,59 @@ def _job(program: str, tests: Tests) -> dict[str, Any]:
     return job | {"imports": imports_for(lacking - tests.starter.wanted)}
 
 
-def _failed_case(sandbox: Sandbox, job: dict[str, Any], tests: Exchanges | Calls, tolerance: float) -> str | None:
+def _failed_assert(sandbox: Sandbox, job: dict[str, Any], tests: Asserts) -> Failure | None:
+    run = sandbox.run(job)
+    if not run.failure:
+        return None
+    lines = tests.code.split("\n")
+    if not 0 < run.test_line <= len(lines):
+        return Failure(run.failure)
+    return Failure(run.failure, f"Test: {_shown(lines[run.test_line - 1])}")
+
+
+def _failed_case(sandbox: Sandbox, job: dict[str, Any], tests: Exchanges | Calls, tolerance: float) -> Failure | None:
     with closing(_case_failures(sandbox, job, tests, tolerance)) as failures:
-        return next((f"test {number}: {failure}" for number, failure in enumerate(failures, 1) if failure), None)
+        for number, failure in enumerate(failures, 1):
+            if failure:
+                return Failure(f"test {number}: {failure.reason}", failure.test)
+    return None
 
 
 def _case_failures(
     sandbox: Sandbox, job: dict[str, Any], tests: Exchanges | Calls, tolerance: float
-) -> Generator[str | None, None, None]:
-    """Yield why the program fails each case, or None."""
+) -> Generator[Failure | None, None, None]:
+    """Yield how the program fails each case, or None."""
     pairs: list[tuple[Any, Any]] = tests.cases
     is_script = isinstance(tests, Exchanges)
     cases = (Case(given, len(expected if is_script else json.dumps(expected[0]))) for given, expected in pairs)
     with closing(sandbox.runs(job, cases)) as runs:
-        for run, (_, expected) in zip(runs, pairs, strict=True):
+        for run, (given, expected) in zip(runs, pairs, strict=True):
             is_right = not run.failure and (prints if is_script else returns)(run.output, expected, tolerance)
-            yield None if is_right else run.failure or "wrong output"
+            if is_right:
+                yield None
+                continue
+            shown = {"Input": given, "Expected": expected if is_script else expected[0], "Output": run.output}
+            lines = (f"{name}: {_shown(value)}" for name, value in shown.items())
+            yield Failure(run.failure or "wrong output", "\n".join(lines))
+
+
+def _shown(value: Any) -> str:
+    return (value if isinstance(value, str) else repr(value)).strip()[:_SHOWN]
 
 
 def _passed_share(sandbox: Sandbox, program: str, tests: Tests, tolerance: float) -> float:
     """Return the share of the tests that a program passes, given that it fails at least one."""
-    failures: Generator[str | None, None, None]
+    failures: Generator[Failure | None, None, None]
     if isinstance(tests, Asserts):
         singles = single_tests(tests)
-        count, failures = len(singles), (sandbox.run(_job(program, single)).failure for single in singles)
+        count, failures = len(singles), (failure_of(sandbox, program, single) for single in singles)
     else:
         count, failures = len(tests.cases), _case_failures(sandbox, _job(program, tests), tests, tolerance)
     passed = timeouts = 0
     with reading(), closing(failures):
         for failure in failures:
             passed += failure is None
-            timeouts += failure == "time limit"
+            timeouts += failure is not None and failure.reason == "time limit"
             if timeouts == _MOST_TIMEOUTS:
                 break
     return min(passed, count - 1) / count if count else 0.0

@@ -58,7 +58,7 @@ class Runner:
         try:
             self._run()
         except BaseException as error:
-            self._fail(summary(error))
+            self._fail(summary(error), error)
         write(REPORT, hashlib.sha256(read(REPORT, 32)).hexdigest().encode())
         _exit(0)
 
@@ -91,9 +91,10 @@ class Runner:
         for name in names.keys() & self._job["borrowed"]:
             vars(self._solution).setdefault(name, names[name])
 
-    def _fail(self, why: str) -> None:
+    def _fail(self, why: str, error: BaseException | None = None) -> None:
+        """End the run. The last two lines of stderr say where in the tests the `error` arose, and why."""
         if not self._touched:
-            write(self._errors, f"\n{why}\n".encode(errors="replace"))
+            write(self._errors, f"\ntests:{line_in_tests(error)}\n{why}\n".encode(errors="replace"))
             _exit(1)
 
     def _touch(self, *_: object, **__: object) -> None:
@@ -128,7 +129,7 @@ class Runner:
 
         def failed(test: object, error: Any) -> None:
             if error:
-                self._fail(summary(error[1]))
+                self._fail(summary(error[1]), error[1])
 
         result, passed = unittest.TestResult(), []  # type: ignore[var-annotated]
         vars(result).update(addError=failed, addFailure=failed, addSubTest=lambda _, *rest: failed(*rest))
@@ -186,7 +187,7 @@ class Runner:
             self._refuse_skip_by_program(call.excinfo.value)
             self._skipped(item.originalname)
         else:
-            self._fail(summary(call.excinfo.value))
+            self._fail(summary(call.excinfo.value), call.excinfo.value)
 
     def pytest_runtest_logreport(self, report: Any) -> None:
         if report.when == "call" or report.skipped:
@@ -195,6 +196,16 @@ class Runner:
 
 def summary(error: BaseException) -> str:
     return ": ".join([type(error).__name__, *str(error).strip().splitlines()[:1]])[:200]
+
+
+def line_in_tests(error: BaseException | None) -> int:
+    """Return the number of the innermost line of the tests in an error's traceback, or 0 if it has none."""
+    line, trace = 0, error.__traceback__ if error is not None else None
+    while trace:
+        if trace.tb_frame.f_code.co_filename == "tests":
+            line = trace.tb_lineno or 0
+        trace = trace.tb_next
+    return line
 
 
 def finished(result: Any) -> None:

@@ -13,6 +13,7 @@ import json
 import marshal
 import math
 import os
+import re
 import secrets
 import select
 import shutil
@@ -96,6 +97,7 @@ class Case:
 class Run:
     output: str
     failure: str | None  # None: it has ended well and, if there are asserts, passed them
+    test_line: int = 0  # the line of the asserts that has failed, from 1; 0: unknown
 
 
 class Sandbox:
@@ -227,7 +229,7 @@ class Sandbox:
                 raise SetupFailed(failure)
             if "asserts" in job and not said.endswith(hashlib.sha256(token).hexdigest().encode()):
                 failure = failure or "it exited before the tests had run"
-            return Run(_read(output, most), failure)
+            return Run(_read(output, most), failure, _test_line(errors) if failure else 0)
 
     def _watch(self, harness: _Harness, report: socket.socket, said: bytearray, seconds: float) -> str | None:
         """Wait for a case's end, or return the limit that its processes together exceed. Waiting for a core is free.
@@ -311,6 +313,12 @@ def _read(file: int, most: int) -> str:
     """Return the last `most` bytes of what the program has written."""
     size = os.fstat(file).st_size
     return os.pread(file, min(size, most), max(size - most, 0)).decode(errors="replace")
+
+
+def _test_line(file: int) -> int:
+    """Return the line number that the runner has written before its reason for a failure, or 0."""
+    written = re.search(r"^tests:(\d{1,9})\n.*\n\Z", _read(file, 1 << 12), re.MULTILINE)
+    return int(written[1]) if written else 0
 
 
 def _last_line(file: int) -> str:

@@ -17,6 +17,7 @@ from megarl.environments.messages import (
     Convert,
     Converted,
     Failed,
+    Feedback,
     Fork,
     Generate,
     Metric,
@@ -34,7 +35,7 @@ from megarl.rollout.multi_turn.dialogue import Dialogue, PolicyMistake
 from megarl.rollout.multi_turn.images import ImageReceiver
 from megarl.rollout.multi_turn.parsing import Parser
 from megarl.sample_endings import Ending
-from megarl.types import Prompt, UserError
+from megarl.types import FEEDBACK, Prompt, UserError
 
 Generator = Callable[[list[Request], Sampling], Awaitable[list[Response]]]
 MOST_REFUSED = 256  # turns in a row without room
@@ -126,6 +127,8 @@ class Branches:
                     self._unanswered.remove(tool)
             case Metric(_, name, value):
                 self.main.tree.facts.setdefault("metrics", {})[name] = value
+            case Feedback(_, text):
+                self.main.tree.facts[FEEDBACK] = text
             case Tested(_, output):
                 self.main.tree.facts["test_output"] = output
             case Begun(_, method) if method:

@@ -14,7 +14,7 @@ it also has:
 - `calls`: the tool and the error, or None, of each counted call; `timed_out`: the tool of a call that has timed out;
 - `parse_seconds` and `parse_timeouts`, if turns were parsed; `test_output`, of a Harbor task;
 - `unread`: the messages after the last turn;
-- `metrics`: what the environment has logged.
+- `metrics`: what the environment has logged; `feedback`: its text for the teacher.
 
 Each turn has:
 
