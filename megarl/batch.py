@@ -64,6 +64,8 @@ class Batch:
     support_ids: Tensor | None = None  # i32[N], shared by all parts of a batch
     teacher_logprobs: Tensor | None = None  # f32[T, 1 + k], as in Sample; NaN in responses without a served teacher
     teacher_ids: Tensor | None = None  # i32[T, k]
+    teacher_prompts: list[np.ndarray | None] | None = None  # of each sequence, as in Sample; None: no sequence has one
+    has_teacher: Tensor | None = None  # f32[T], 1 on the tokens that have a KL term; None: on all
     # i64[T], each token's parent: the position in the sequence of the token that precedes it in its context, or -1 at
     # the start of a context. None: no sequence has branches, so every parent is the token before.
     parents: Tensor | None = None
@@ -108,6 +110,12 @@ class Batch:
         Metrics of the policy and of the engines use this mask.
         """
         return self.mask if self.added is None else self.mask * (1 - self.added)
+
+    @property
+    def has_teacher_prompt(self) -> Tensor:
+        """Return bool[S]: whether recipe.teacher_prompt has given each sequence a prompt."""
+        prompts = self.teacher_prompts or [None] * len(self)
+        return torch.tensor([prompt is not None for prompt in prompts], dtype=torch.bool)
 
     @property
     def behavior(self) -> Tensor | None:
@@ -206,13 +214,13 @@ class Batch:
         columns = {name: values for name, values in all_columns.items() if values is not None}
         del columns["cu_seqlens"]
         shared = {name: columns.pop(name, None) for name in ("support_ids", "grammar_masks")}
-        images = columns.pop("images", None)
-        if images:
-            images = [images[i] for i in torch.arange(len(self))[sequences].tolist()]
+        for name in columns.keys() & {"images", "teacher_prompts"}:  # lists with an entry for each sequence
+            entries = columns.pop(name)
+            shared[name] = [entries[i] for i in torch.arange(len(self))[sequences].tolist()]
         indexed = {
             name: values[sequences if name in PER_SEQUENCE_FIELDS else tokens] for name, values in columns.items()
         }
-        return Batch(cu_seqlens=cu_seqlens, images=images, **shared, **indexed)
+        return Batch(cu_seqlens=cu_seqlens, **shared, **indexed)
 
 
 PER_SEQUENCE_FIELDS = (

@@ -6,6 +6,7 @@ The losses are sums over tokens, not means, because the tokens' weights already 
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 import torch
 from torch import Tensor
@@ -13,7 +14,7 @@ from torch import Tensor
 from megarl.algorithms.custom import custom_function, objective_values
 from megarl.algorithms.mismatch import accepted, mismatch_weights, sequence_mean, sequence_sum
 from megarl.algorithms.pairwise import dpo_loss
-from megarl.algorithms.tokens import Tokens, token_advantages
+from megarl.algorithms.tokens import Tokens, teacher_or_own, token_advantages
 from megarl.ops import rules
 from megarl.ops.epilogue import policy_epilogue
 from megarl.ops.rules import LOG_RATIO_LIMIT, Rule
@@ -201,6 +202,8 @@ def policy_loss(recipe: Recipe, tokens: Tokens) -> Tensor:
     """
     if recipe.objective == "dpo":
         return dpo_loss(recipe, tokens)
+    if tokens.has_teacher is not None and tokens.ref_logprobs is not None:
+        tokens = replace(tokens, ref_logprobs=teacher_or_own(tokens.ref_logprobs, tokens.logprobs, tokens.has_teacher))
     logprobs = tokens.on_mask(tokens.logprobs)
     old_logprobs = logprobs.detach() if tokens.old_logprobs is None else tokens.on_mask(tokens.old_logprobs)
     log_ratio = logprobs - old_logprobs

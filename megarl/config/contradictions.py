@@ -49,7 +49,12 @@ def contradictions(config: Sections) -> Iterator[str]:
     yield from _tasks(config)
     sequences = 2 if recipe.objective == "dpo" else 1  # number of sequences that must share a micro-batch
     tokens, least = config.learner.micro_batch_tokens, config.least_micro_batch_tokens
-    if tokens < least and least > sequences * config.max_trained_tokens:
+    if tokens < least == -(-config.max_teacher_tokens // 2) and least > sequences * config.max_trained_tokens:
+        yield (
+            f"learner.micro_batch_tokens={tokens} is less than half of the teacher's longest sequence, "
+            f"(recipe.max_teacher_prompt_tokens + rollout.max_response_tokens) / 2 = {least}; use at least that"
+        )
+    elif tokens < least and least > sequences * config.max_trained_tokens:
         yield (
             f"learner.micro_batch_tokens={tokens} is less than half of an evaluation's longest sequence, "
             f"(data.max_prompt_tokens + eval.max_response_tokens) / 2 = {least}; use at least that"
@@ -63,6 +68,7 @@ def contradictions(config: Sections) -> Iterator[str]:
             f"{longest}{')' if sequences == 2 else ''} = {config.least_micro_batch_tokens}; use at least that"
         )
     yield from _images(config)
+    yield from _teacher_prompt(config)
     if config.model.reference and not recipe.needs_reference and not config.run.track_kl:
         yield (
             f"model.reference={config.model.reference}, but recipe {recipe.name} has no KL to it; use "
@@ -151,7 +157,7 @@ def _taught(config: Sections) -> Iterator[str]:
     if not config.teacher:
         if recipe.kl_top_k:
             yield f"recipe.kl_top_k={recipe.kl_top_k} needs a served teacher; set teacher.url and teacher.model"
-        if recipe.reward_coef == 0 and config.model.reference is None:
+        if recipe.reward_coef == 0 and config.model.reference is None and not recipe.teacher_prompt:
             yield (
                 f"recipe {recipe.name} learns from model.reference alone, which is null and so means the policy "
                 "itself; name a teacher's folder, or set teacher.url"
@@ -172,6 +178,23 @@ def _taught(config: Sections) -> Iterator[str]:
         )
     if recipe.kl_top_k and rollout.sampling_mask:
         yield f"recipe.kl_top_k={recipe.kl_top_k} compares untruncated distributions; use {UNTRUNCATED}"
+
+
+def _teacher_prompt(config: Sections) -> Iterator[str]:
+    recipe = config.recipe
+    if not recipe.teacher_prompt:
+        return
+    if not recipe.needs_reference and not config.run.track_kl:
+        yield f"recipe.teacher_prompt is set, but recipe {recipe.name} has no KL; use {_ways_to_a_kl(recipe)}"
+    if config.data.images:
+        yield "recipe.teacher_prompt doesn't support data.images=true; use a recipe without it, such as recipe=grpo"
+    for name, task in config.trained_tasks.items():
+        if (task.environment.max_tokens or 0) > task.rollout.max_response_tokens:
+            yield about(
+                name,
+                f"environment.max_tokens={task.environment.max_tokens} is for episodes with branches, which "
+                "recipe.teacher_prompt doesn't support; use environment.max_tokens=null",
+            )
 
 
 def length_contradictions(config: Sections) -> Iterator[str]:

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from megarl.algorithms.credit import valid_groups
 from megarl.algorithms.custom import custom_function, step_arguments
+from megarl.algorithms.tokens import teacher_or_own
 from megarl.batch import Credit
 from megarl.data.batches.samples import SelectedSamples
 from megarl.learner.learner import Learner
@@ -54,10 +55,13 @@ def _scored(learner: Learner, groups: list[SampleGroup], names: list[str]) -> Of
         learner, SelectedSamples(groups, Credit(torch.ones(count, dtype=torch.bool), torch.zeros(count)))
     )
     columns: dict[str, Tensor] = {}
-    if {"logprobs", "entropy"} & {*names}:
+    if {"logprobs", "entropy"} & {*names} or learner.recipe.teacher_prompt:
         columns["logprobs"], columns["entropy"] = learner.score(rank_batch.whole())
     if "ref_logprobs" in names:
         columns["ref_logprobs"] = learner.reference_logprobs(rank_batch)
+        if learner.recipe.teacher_prompt:
+            has_teacher = rank_batch.batch.has_teacher_prompt[rank_batch.batch.sequence_of_token]
+            columns["ref_logprobs"] = teacher_or_own(columns["ref_logprobs"], columns["logprobs"], has_teacher)
     table = torch.stack([columns[name] for name in names])[:, rank_batch.batch.mask > 0]
     of_rank = (
         [(rank_batch.plan.numbers(rank_batch.rank), rank_batch.batch.response_tokens, table)] if mesh.reports else []

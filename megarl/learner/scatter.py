@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from megarl.algorithms.loss import skips_zero_advantage
 from megarl.batch import Batch
-from megarl.data.batches.batching import WORTH_EXCHANGING, WORTH_SHARING, RankBatch, Rules, make_plan
+from megarl.data.batches.batching import RankBatch, Rules, make_plan
 from megarl.data.batches.samples import PackedSamples, Sequences
 from megarl.learner.learner import Learner
 from megarl.learner.scatter_routes import RouteSizes, scatter_routes
@@ -41,26 +41,17 @@ def _planning_rules(learner: Learner, to_learn: bool) -> Rules:
 
     With `to_learn`, the rules skip sequences with advantage 0 if neither the loss nor a KL metric needs them.
     """
-    config = learner.config.learner
-    mesh = learner.mesh
-    is_sharing_costly = mesh.cp_size > 1 and mesh.device.type == "cuda"
     may_skip = (
         to_learn
         and skips_zero_advantage(learner.recipe)
         and learner.reference is None
         and not learner.has_served_teacher
-        and not config.router_aux_loss
+        and not learner.config.learner.router_aux_loss
     )
-    return Rules(
-        mesh.dp_size,
-        config.micro_batch_tokens,
-        config.packing,
-        learner.share_prompts,
+    return replace(
+        learner.packing_rules,
+        ranks=learner.mesh.dp_size,
         pairs=learner.recipe.objective == "dpo",
-        multiple=learner.token_multiple,
-        pad_each=mesh.cp_size > 1,
         minibatch_prompts=learner.config.schedule.minibatch_prompts,
         skips_zero_advantage=may_skip,
-        worth_sharing=WORTH_EXCHANGING if is_sharing_costly else WORTH_SHARING,
-        recurrent=learner.arch.recurrent,
     )

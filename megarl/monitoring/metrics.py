@@ -236,8 +236,9 @@ def _add_update(sums: Sums, recipe: Recipe, update: Update) -> None:
             for name, clipped in zip(("low", "high"), clipped_tokens(recipe, *given), strict=True):
                 sums.add(f"ratio/clipped_{name}", clipped[response])
     if batch.ref_logprobs is not None:
+        taught = drawn if batch.has_teacher is None else drawn[batch.has_teacher[drawn] > 0]
         for estimator in ("k1", "k3"):
-            kl = kl_estimate(estimator, update.logprobs[drawn].double(), batch.ref_logprobs[drawn].double())
+            kl = kl_estimate(estimator, update.logprobs[taught].double(), batch.ref_logprobs[taught].double())
             sums.add(f"policy/kl_{estimator}", kl)
     if recipe.needs_critic:
         assert batch.returns is not None and batch.values is not None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from megarl.algorithms.custom import by_response, custom_function, response_places
+from megarl.algorithms.tokens import teacher_or_own
 from megarl.data.batches.batching import Update
 from megarl.learner.mesh import Mesh
 from megarl.plugins.calls import mean_metrics
@@ -34,8 +35,9 @@ def _of_responses(recipe: Recipe, updates: list[Update]) -> Iterator[Metrics]:
             "log_ratio": update.logprobs - old,
             "advantages": batch.advantages,
             "entropy": update.entropy,
-            "ref_logprobs": batch.ref_logprobs,
         }
+        if batch.ref_logprobs is not None:
+            columns["ref_logprobs"] = teacher_or_own(batch.ref_logprobs, update.logprobs, batch.has_teacher)
         responses = response_places(batch.mask, batch.sequence_of_token)
         for _, metrics in by_response(objective, columns, responses, update.minibatch.of_step):
             if metrics:

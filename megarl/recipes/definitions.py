@@ -7,6 +7,7 @@ from typing import Any
 _PPO: dict[str, Any] = {"ratio": "token", "clip": "ppo"}
 _PM1: dict[str, Any] = {"wrong_reward": -1.0}
 _GRPO: dict[str, Any] = {"baseline": "mean", "scale": "group_std"}
+_DISTILLATION: dict[str, Any] = {"reward_coef": 0.0, "kl_coef": 1.0, "kl_in": "advantage", "aggregation": "token_mean"}
 
 DEFINITIONS: tuple[dict[str, Any], ...] = (
     dict(name="raft", sample_filter="positive"),
@@ -69,12 +70,16 @@ DEFINITIONS: tuple[dict[str, Any], ...] = (
         proximal="squared_log_ratio",
         aggregation="seq_mean_token_sum",
     ),
+    dict(name="on_policy_distillation", **_DISTILLATION),
+    dict(name="opsd", **_DISTILLATION, teacher_prompt="opsd"),
     dict(
-        name="on_policy_distillation",
-        reward_coef=0.0,
-        kl_coef=1.0,
-        kl_in="advantage",
-        aggregation="token_mean",
+        name="sdpo",
+        **_DISTILLATION,
+        teacher_prompt="sdpo",
+        ratio="token",
+        clip="cispo",
+        clip_high=1.0,
+        mismatch="token_tis",
     ),
     dict(
         name="reinforce_ada",

@@ -18,7 +18,7 @@ from megarl.rollout.group_hook import Addition, GroupHook
 from megarl.rollout.journal import record_of
 from megarl.rollout.sampler import Sampler
 from megarl.rollout.selection import fill_reward_terms
-from megarl.types import Prompt, RewardStatus, Sample, SampleGroup
+from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup
 
 
 class FullestHook(GroupHook):
@@ -84,6 +84,16 @@ class WorstCaseSampler(Sampler):
             sample.teacher_ids = np.zeros(shape, np.int32)
             sample.teacher_logprobs = np.full((shape[0], 1 + shape[1]), -np.log(1 + shape[1]), np.float32)
         return groups
+
+    async def teach(self, rollout: Rollout, step: int, states: States) -> None:
+        """Give every sample a teacher prompt of full length. Only a template's are the same within a group."""
+        if not self.teacher_prompts:
+            return
+        for group in rollout.groups:
+            self.teacher_prompts.texts(group, step, states)  # calls the user's function
+            longest = np.resize(group.prompt.token_ids, self.config.max_teacher_prompt_tokens)
+            for place, sample in enumerate(group.samples):
+                sample.teacher_prompt_ids = longest if self.teacher_prompts.template else np.roll(longest, place)
 
 
 def with_branches(sample: Sample, prompt: int, branches: list[int]) -> Sample:

@@ -137,6 +137,8 @@ class ResponseCollector:
         self._on_response = on_response
         # The teacher sees only training samples, and no greedy baseline.
         self._teacher = draw.task.teacher if draw.step != NO_STEP and draw.sampling.temperature else None
+        if draw.task.config.recipe.teacher_prompt:  # it is asked once the groups are complete, by Sampler.teach
+            self._teacher = None
         self._teacher_calls: dict[int, asyncio.Task[Response]] = {}  # by place
 
     async def collect(self, pool: RolloutPool, journaled: dict[int, Response]) -> list[tuple[str, Verdict]]:

@@ -40,6 +40,8 @@ def write_graded(folder: Path, step: int, rollout: Rollout, also: Container[str]
 
     def of_sample(sample: Sample, is_journaled: bool) -> list[Any]:
         seed = sample.seed if is_journaled and not sample.added else None  # which may have another context by now
+        if sample.teacher_prompt_ids is not None and sample.teacher_logprobs is not None:
+            seed = None  # the teacher was asked after the response had been journaled
         if seed is None:
             seed, shared = -1 - len(records), {name: getattr(sample, name) for name in OF_SAMPLES}
             records.append(record_of(seed, Response(sample.response_ids, sample.rollout_logprobs, **shared)))
@@ -51,6 +53,7 @@ def write_graded(folder: Path, step: int, rollout: Rollout, also: Container[str]
         prompt = {"id": group.prompt.id, "source": group.prompt.source, "tokens": group.prompt.token_ids.tolist()}
         prompt |= {"task": group.prompt.task, "images": [*map(astuple, group.prompt.images)]}
         prompt |= {"row": plain_row(group.prompt)} if "rows" in also and is_journaled else {}
+        prompt |= _stored_teacher_prompts(group.samples)
         return prompt | {name: [of_sample(one, is_journaled) for one in samples] for name, samples in lists.items()}
 
     groups = {kind: [of_group(group, kind != "probe") for group in getattr(rollout, kind)] for kind in KINDS}
@@ -68,6 +71,17 @@ def write_graded(folder: Path, step: int, rollout: Rollout, also: Container[str]
     fence()
     file.unlink(missing_ok=True)  # an incident may hold a link to it
     file.write_bytes(b"".join([line.encode(), b"\n", *records]))
+
+
+def _stored_teacher_prompts(samples: Sequence[Sample]) -> dict[str, Any]:
+    """Return a group's entry for its distinct teacher prompts, each as [token ids, the places of its samples]."""
+    distinct: dict[int, list[Any]] = {}  # by the id of the array, which samples with equal prompts share
+    for place, sample in enumerate(samples):
+        if sample.teacher_prompt_ids is not None:
+            distinct.setdefault(id(sample.teacher_prompt_ids), [sample.teacher_prompt_ids.tolist(), []])[1].append(
+                place
+            )
+    return {"teacher_prompts": [*distinct.values()]} if distinct else {}
 
 
 def recorded_verdicts(
@@ -125,6 +139,10 @@ def read_graded(folder: Path, step: int) -> Rollout:
         }
         prompt = Prompt(stored["id"], "", np.array(stored["tokens"], np.int32), "", stored["source"], **newer)
         samples, unused, greedy = ([sample(*one) for one in stored[name]] for name in ("samples", "unused", "greedy"))
+        for token_ids, places in stored.get("teacher_prompts", ()):
+            teacher_prompt = np.array(token_ids, np.int32)
+            for place in places:
+                samples[place].teacher_prompt_ids = teacher_prompt
         return SampleGroup(prompt, samples, unused, greedy[0] if greedy else None)
 
     try:

@@ -60,7 +60,7 @@ def passes_filter(config: Config, group: SampleGroup, step: int, states: States 
             arguments = sample_arguments(config, [graded_group], step, states)
             decisions, group.filter_metrics = own_filter(config.recipe, arguments, len(graded_group.samples))
         remaining_decisions = iter(decisions)
-        group.passed = [is_scored and next(remaining_decisions) for is_scored in _scored_alone(group)]
+        group.passed = [is_scored and next(remaining_decisions) for is_scored in scored_alone(group)]
     return any(group.passed)
 
 
@@ -70,12 +70,12 @@ def graded_copy(config: Config, group: SampleGroup) -> SampleGroup:
     The scores of its truncated, empty and failed responses follow from this group alone, because timing decides which
     other groups are complete.
     """
-    graded_group = SampleGroup(group.prompt, [*map(copy, compress(group.samples, _scored_alone(group)))])
+    graded_group = SampleGroup(group.prompt, [*map(copy, compress(group.samples, scored_alone(group)))])
     score_unscored([graded_group], config.truncated_scores[group.prompt.task], across_prompts=False)
     return replace(graded_group, unused=group.unused)
 
 
-def _scored_alone(group: SampleGroup) -> list[bool]:
+def scored_alone(group: SampleGroup) -> list[bool]:
     """Return which of `group.samples` have a score whatever the other groups hold."""
     has_verdict = group.has_verdict
     return [sample.status.is_verdict or (sample.caused_failure and has_verdict) for sample in group.samples]
@@ -177,9 +177,11 @@ def plain_row(prompt: Prompt) -> dict[str, Any]:
 def journaled_arguments(recipe: Recipe) -> set[str]:
     """Return which of the bulky arguments "rows", "responses" and "state" the recipe's custom functions take.
 
-    The journal must store these, so that a replay can call the functions. The group hook doesn't count.
+    The journal must store these, so that a replay can call the functions. It doesn't call the group hook or the
+    teacher prompt's function, whose results the journal has.
     """
-    functions = [custom_function(recipe, field) for field in recipe.functions if field != "group_hook"]
+    fields = recipe.functions.keys() - {"group_hook", "teacher_prompt"}
+    functions = [custom_function(recipe, field) for field in fields]
     return {name for name in ("rows", "responses", "state") if any(function.takes(name) for function in functions)}
 
 

@@ -107,6 +107,7 @@ class SelectedSamples:
             token_advantages = concatenate([self._token_advantages[i] for i in sequences.tolist()], np.float32)
         routes = [sample.routes for sample in samples]
         images = [_images(prompt, sample) for prompt, sample in pairs]
+        teacher_prompts = [sample.teacher_prompt_ids for sample in samples]
         marks = torch.tensor([(sample.added, sample.off_policy) for sample in samples], dtype=torch.float32)
         return PackedSamples(
             tokens=concatenate(parts, np.int32),
@@ -120,6 +121,7 @@ class SelectedSamples:
             inputs=inputs,
             support=_join_sampling_masks(samples),
             teacher=_join_teacher_outputs(samples),
+            teacher_prompts=teacher_prompts if any(ids is not None for ids in teacher_prompts) else None,
             parents=parents,
             turn_rewards=turn_rewards,
             images=images if any(images) else None,
@@ -147,6 +149,7 @@ class PackedSamples:
     inputs: np.ndarray | None = None  # i32[T], the policy's input ids; None: `tokens`
     support: tuple[np.ndarray, np.ndarray] | None = None  # Sample.support_sizes and support_ids, joined
     teacher: tuple[np.ndarray, np.ndarray] | None = None  # Sample.teacher_logprobs and teacher_ids, joined
+    teacher_prompts: list[np.ndarray | None] | None = None  # a shared array is pickled once
     parents: np.ndarray | None = None  # i32[sum of responses], as in Sample; None: no sample has branches
     turn_rewards: np.ndarray | None = None  # f32[sum of responses]
     images: list[tuple[Image, ...]] | None = None
@@ -157,7 +160,7 @@ class PackedSamples:
     def batch(self) -> Batch:
         """Unpack the samples into a Batch, whose per-token arrays also cover the prompts. `routes` are left out."""
         batch = build_flat_batch(self.tokens, self.lengths, self.advantages, self.prompt_index)
-        batch.images = self.images
+        batch.images, batch.teacher_prompts = self.images, self.teacher_prompts
         batch.inputs = None if self.inputs is None else torch.from_numpy(self.inputs).long()
         is_response = batch.mask > 0
         batch.rollout_logprobs = _pad_prompts(self.rollout_logprobs, is_response)

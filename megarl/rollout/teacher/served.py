@@ -19,15 +19,17 @@ from megarl.rewards.messages import Load
 from megarl.rewards.pool import worker_count
 from megarl.rewards.process import NoVerdict, Workers
 from megarl.rewards.scoring import Limits
-from megarl.rollout.engines.messages import Request, Response
+from megarl.rollout.engines.messages import OF_SAMPLES, Request, Response
 from megarl.rollout.teacher.client import Question
+from megarl.rollout.teacher.prompts import leave_out
 from megarl.run.end_tokens import check_teachers_end
 from megarl.runtime.cgroups import cores
 from megarl.runtime.log import ADVICE
+from megarl.runtime.phases import report_progress
 from megarl.runtime.secrets import public
 from megarl.runtime.terminal import warn_once
 from megarl.services.policy import CHECK_MINUTES
-from megarl.types import RewardStatus, ServiceDown, UserError
+from megarl.types import RewardStatus, Sample, SampleGroup, ServiceDown, UserError
 from megarl.workers.background import Background
 
 CPU_SECONDS, MEMORY_BYTES = 60.0, 64 << 30
@@ -44,6 +46,7 @@ class Teacher:
         limits = Limits(worker_count(cores()), False, teacher.concurrency, *times, MEMORY_BYTES, 1 << 60)
         load = Load("teacher", teacher.model_dump(), MEMORY_BYTES, "megarl.rollout.teacher.client")
         self._workers, self._background = Workers(load, limits, Snapshot([]), (), say), Background("teacher")
+        self._room = asyncio.Semaphore(teacher.concurrency)  # a whole step's requests at once would take much memory
 
     async def taught(self, request: Request, response: Response) -> Response:
         """Return the response with the teacher's log-probs. Raises NoVerdict and ServiceDown."""
@@ -59,6 +62,24 @@ class Teacher:
                     "recipe.kl_in=loss, or model.reference in place of teacher",
                 )
         return taught
+
+    async def score_under_teacher_prompt(self, group: SampleGroup, sample: Sample) -> None:
+        """Give a sample the teacher's log-probs after its teacher prompt. Raises ServiceDown."""
+        assert sample.teacher_prompt_ids is not None
+        length = len(sample.response_ids)
+        read = sample.response_ids if sample.context_ids is None else sample.context_ids[-length:]
+        fields = {name: getattr(sample, name) for name in OF_SAMPLES}
+        async with self._room:
+            fields["context_ids"] = np.concatenate([sample.teacher_prompt_ids, read])
+            try:
+                taught = await self.taught(
+                    Request([], 0), Response(sample.response_ids, sample.rollout_logprobs, **fields)
+                )
+            except NoVerdict as failure:
+                leave_out(group, sample, f"teacher.url has not scored it: {failure}")
+            else:
+                sample.teacher_logprobs, sample.teacher_ids = taught.teacher_logprobs, taught.teacher_ids
+        report_progress()
 
     async def _unconstrained(self, request: Request, response: Response) -> Response:
         sampled, context = response.token_ids.tolist(), response.context_ids
@@ -107,7 +128,7 @@ def check_teacher(config: Config, tokenizer: Any) -> None:
     """Raise UserError unless the server has the policy's tokens, room for its sequences, and the log-probs needed."""
     assert config.teacher
     key, top_k = f"teacher.url={public(config.teacher.url, 'url')}", config.recipe.kl_top_k or 0
-    ids, needed = sorted(tokenizer.get_vocab().values()), config.max_sequence_tokens + 1
+    ids, needed = sorted(tokenizer.get_vocab().values()), max(config.max_sequence_tokens, config.max_teacher_tokens) + 1
     impatient = config.teacher.model_copy(update={"wait_minutes": CHECK_MINUTES})
     fix = "check that vLLM serves teacher.model there"
     with closing(Teacher(config.model_copy(update={"teacher": impatient}))) as teacher:
