@@ -87,8 +87,7 @@ class WorstCaseSampler(Sampler):
 
     async def teach(self, rollout: Rollout, step: int, states: States) -> None:
         """Give every sample a teacher prompt of full length. Only a template's are the same within a group."""
-        if not self.teacher_prompts:
-            return
+        assert self.teacher_prompts
         for group in rollout.groups:
             self.teacher_prompts.texts(group, step, states)  # calls the user's function
             longest = np.resize(group.prompt.token_ids, self.config.max_teacher_prompt_tokens)

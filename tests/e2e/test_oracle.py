@@ -45,6 +45,11 @@ def logging_coin(data_source, solution_str, ground_truth, extra_info):
     return {"score": coin(solution_str, None), "characters": len(solution_str)}
 
 
+def explaining(response, answer):
+    code = zlib.crc32(response.encode())
+    return {"score": float(code % 5 == 0), "feedback": answer if code % 2 else ""}
+
+
 def graded(completions, **_):
     return [[0.0, 0.25, 0.6, 1.0, 1.0, None][zlib.crc32(text.encode()) % 6] for text in completions]
 
@@ -149,6 +154,16 @@ FULL = {
         "gpt_oss",
         "recipe=on_policy_distillation model.reference=models/llama recipe.reward_coef=0.5 recipe.kl_in=reward",
     ),
+    "opsd": (
+        "qwen2",
+        "recipe=opsd data.train=solved.jsonl data.max_prompt_tokens=12 recipe.max_teacher_prompt_tokens=240 "
+        "learner.pipeline_model_parallel_size=2 schedule.reference_every=2 learner.micro_batch_tokens=256",
+    ),
+    "sdpo": (
+        None,
+        f"recipe=sdpo {UPDATES} reward.name=own:explaining recipe.max_teacher_prompt_tokens=140 optim.lr=2e-4 "
+        "learner.world_size=2 learner.micro_batch_tokens=128 model.reference=models/llama",
+    ),
     "own": (
         "deepseek_v3",
         f"recipe=raft recipe.advantage=own:advantage recipe.token_objective=own:objective {UPDATES} "
@@ -205,6 +220,8 @@ def prepare(folder):
     (folder / "chats.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     sums = [{"question": f"{i}+3=", "answer": str(i + 3)} for i in range(12)]
     (folder / "sums.jsonl").write_text("".join(json.dumps(row) + "\n" for row in sums))
+    solved = [row | {"solution": row["answer"] if i % 3 else None} for i, row in enumerate(sums)]
+    (folder / "solved.jsonl").write_text("".join(json.dumps(row) + "\n" for row in solved))
     sourced = [row | {"data_source": f"org/{'ab'[i % 2]}"} for i, row in enumerate(sums)]
     (folder / "sourced.jsonl").write_text("".join(json.dumps(row) + "\n" for row in sourced))
 
@@ -281,7 +298,7 @@ def test_the_metrics_that_runs_write_are_documented(run_of):
 @pytest.mark.processes
 @pytest.mark.full
 def test_runs_write_exactly_the_documented_metrics_but_for_those_of_gpus(run_of):
-    runs = [run_of(name) for name in ("dapo", "ppo", "remax", "tasks", "stale", "sft", "rewarded")]
+    runs = [run_of(name) for name in ("dapo", "ppo", "remax", "tasks", "stale", "sft", "rewarded", "sdpo")]
     assert undocumented(*runs) == []
     # test_own_algorithm.py, test_published_methods.py and test_structured_outputs.py have these in their runs.
     elsewhere = {"custom/NAME/NAME", "episode/constrained", "episode/forced", "alarms/zero_gradient", "time/scoring"}

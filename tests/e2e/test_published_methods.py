@@ -36,6 +36,11 @@ METHODS = {  # file -> its settings, and a metric that shows that it has acted
         "run.callback_arguments.target=5 run.callback_arguments.delta=0.1",
         "custom/objective/bonus",
     ),
+    "rlsd": (
+        "recipe.advantage=rlsd:advantage recipe.teacher_prompt=rlsd:with_answer run.track_kl=true "
+        "recipe.max_teacher_prompt_tokens=60 schedule.reference_every=2",
+        "teacher/prompted",
+    ),
     "confidence": ("recipe.advantage=confidence:confidence", "optim/grad_norm"),
 }
 

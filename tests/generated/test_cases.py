@@ -93,6 +93,16 @@ SAMPLE += [
     pytest.param(f"callbacks=own,objective=with_state,{levels}", marks=pytest.mark.full, id=f"hook and state {i}")
     for i, levels in enumerate(WITH_STATE)
 ]
+SELF_DISTILLED = [
+    "recipe=self_distillation,layout=TP,lora=on,staleness=drain,interruption=SIGKILL_in_update,seed=1",
+    "teacher_prompt=function,teacher=served,kl=in_loss,layout=DP,environment=rewarded,interruption=SIGTERM_in_update,"
+    "seed=2",
+    "teacher_prompt=function,kl=moving_reference,layout=CP,advantage=scoring,objective=own,hook=resampling,"
+    "callbacks=own,micro_batches=several,reward=graded,interruption=SIGKILL_in_checkpoint,seed=3",
+]
+SAMPLE += [
+    pytest.param(case, marks=pytest.mark.full, id=f"teacher prompts {i}") for i, case in enumerate(SELF_DISTILLED)
+]
 ON_GPUS = "family=qwen3_moe,precision=bf16,layout=DP,evaluation=plain,monitoring=tracing,device=gpu,"
 SAMPLE.append(pytest.param(f"{ON_GPUS}interruption=SIGTERM_in_update,seed=3", marks=pytest.mark.full, id="on GPUs"))
 BALANCED = (  # every token has every expert, so the only gradient is the rounding error of the router's loss

@@ -21,7 +21,7 @@ def graded(completions, **columns):  # as for TRL
 
 
 async def compute_score(data_source, solution_str, ground_truth, extra_info):  # as for verl
-    return {"score": hashed(solution_str, 3) / 2, "length": len(solution_str)}
+    return {"score": hashed(solution_str, 3) / 2, "length": len(solution_str), "feedback": f"{len(solution_str)}"}
 
 
 def abstaining(completions, **columns):
@@ -41,7 +41,7 @@ async def _turns(episode):
 
 
 async def two_turns(episode):
-    await _turns(episode)
+    episode.give_feedback(f"{hashed(await _turns(episode), 1000)}")
 
 
 async def scored_turns(episode):
@@ -144,6 +144,13 @@ def giving(*, token_ids, row_ids, pool_pass_rate, state):
         Given(tokens[:2], score=0.0, logprobs=[-1.5, -0.25][: len(tokens)], single_turn=True),
     ]
     return responses[:choice], {"pass_rate": pool_pass_rate[0]}
+
+
+def teacher_prompt(*, problem, responses, feedback, step, state):
+    """Some samples get none, some share one, and some get one of their own."""
+    choices = [hashed(f"{response} {step} {state.get('tokens')}", 3) for response in responses]
+    texts = [[None, f"{step};{problem}", f"{text}{'7' * 17}{i}{problem}"] for i, text in enumerate(feedback)]
+    return [own[choice] for own, choice in zip(texts, choices, strict=True)]
 
 
 def of_scoring(*, rewards, logprobs, entropy, added, pool_pass_rate, state, ref_logprobs=None):

@@ -1,4 +1,4 @@
-"""On identical samples, the learner's gradients are those of TRL's GRPOTrainer.
+"""On identical samples, the learner's gradients are those of TRL's GRPOTrainer and SDPOTrainer.
 
 Each side computes its own advantages, old log-probs and AdamW step, and makes two updates on one batch: the first is
 on-policy, the second clips. `make trl` installs TRL; `pytest -rP` shows the differences.
@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 import torch
 from layout_ranks import gradients_of
-from transformers import AutoModelForCausalLM
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from megarl.algorithms.credit import credit_groups
 from megarl.config import parse_config
@@ -27,6 +27,7 @@ from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
 from megarl.monitoring.metrics import update_metrics
 from megarl.rewards.extraction import boxed_answer
+from megarl.rollout.teacher.prompts import TeacherPrompts
 from megarl.types import Prompt, RewardStatus, Sample, SampleGroup
 
 pytestmark = [pytest.mark.processes, pytest.mark.full]
@@ -90,9 +91,6 @@ def batch_of(case, drawn):
 @pytest.fixture(scope="module")
 def by_trl(request, drawn, tmp_path_factory):
     """Case -> (the gradients of both updates, their shares of clipped tokens)."""
-    path = [str(Path(sys.prefix, "trl")), *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
-    if not PathFinder.find_spec("trl", path):
-        (pytest.fail if request.config.getoption("require_programs") else pytest.skip)("needs TRL: make trl")
     shared = {"max_completion_length": LIMIT, "temperature": TEMPERATURE, "max_grad_norm": 0.0}
     shared |= {"learning_rate": LR, "adam_epsilon": EPS, "weight_decay": 0.0}
     jobs = {
@@ -101,9 +99,15 @@ def by_trl(request, drawn, tmp_path_factory):
         for name, case in CASES.items()
         for is_dapo in [case.recipe["name"] == "dapo"]
     }
-    folder = tmp_path_factory.mktemp("trl")
+    return run_trl(request, "trl_updates.py", jobs, tmp_path_factory.mktemp("trl"))
+
+
+def run_trl(request, script, jobs, folder):
+    path = [str(Path(sys.prefix, "trl")), *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
+    if not PathFinder.find_spec("trl", path):
+        (pytest.fail if request.config.getoption("require_programs") else pytest.skip)("needs TRL: make trl")
     (folder / "jobs.json").write_text(json.dumps(jobs))
-    command = [sys.executable, Path(__file__).with_name("trl_updates.py"), folder / "jobs.json", folder / "out.pt"]
+    command = [sys.executable, Path(__file__).with_name(script), folder / "jobs.json", folder / "out.pt"]
     offline = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "PYTHONPATH": os.pathsep.join(path)}
     done = subprocess.run(command, env=os.environ | offline, capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stderr[-6000:]
@@ -177,3 +181,46 @@ def test_the_default_epsilon_differs_by_no_more_than_its_share_of_a_standard_dev
 def test_the_comparison_notices_another_recipe(mesh, drawn, by_trl, name, change, update):
     found, _ = by_megarl(mesh, CASES[name].recipe | change, batch_of(CASES[name], drawn))
     assert difference(found[update], by_trl[name][0][update]) > 100 * BOUND
+
+
+SDPO = {  # TRL's own prompts have other blank lines than those of the authors' config
+    "reprompt_template": "{prompt}{solution}{feedback}\n\nCorrectly solve the original question.",
+    "solution_template": "\nCorrect solution:\n\n{successful_previous_attempt}",
+    "feedback_template": "\nThe following is feedback from your unsuccessful earlier attempt:\n\n{feedback_raw}",
+    "include_environment_feedback": True,
+    "environment_feedback_only_without_solution": True,
+    "distillation_mode": "sampled_token",
+    "temperature": TEMPERATURE,
+}
+
+
+def test_the_gradient_of_sdpo_is_that_of_trl(request, mesh, drawn, tmp_path):
+    """Each side chooses and tokenizes its own teacher prompts: a correct sibling, feedback, or none."""
+    tokenizer = AutoTokenizer.from_pretrained(MODEL)
+    with_one_correct = next(group for group in drawn if sum(sample["correct"] for sample in group["samples"]) == 1)
+    given = [with_one_correct, *drawn[: PROMPTS - 1]]
+    given = [group | {"feedback": f"{i}" if i % 2 else ""} for i, group in enumerate(given)]
+    expected = run_trl(request, "trl_sdpo.py", {"model": MODEL, "groups": given, "settings": SDPO}, tmp_path)
+
+    def gradients(**fields):
+        data = {"train": "arithmetic", "max_prompt_tokens": 16, "chat_template": False}
+        recipe = {"name": "sdpo", "max_teacher_prompt_tokens": 200, **fields}
+        rollout = {"max_response_tokens": LIMIT, "temperature": TEMPERATURE}
+        config = parse_config({"model": {"path": MODEL}, "data": data, "recipe": recipe, "rollout": rollout})
+        groups = [as_group(group) for group in given]
+        for group, plain in zip(groups, given, strict=True):
+            for sample in group.samples:
+                sample.text = tokenizer.decode(sample.response_ids, skip_special_tokens=True)
+                sample.extra = {"feedback": plain["feedback"]}
+            TeacherPrompts(config, tokenizer).assign(group, 0, {})
+        kinds = {(any(s.correct for s in g.samples), s.teacher_prompt_ids is None) for g in groups for s in g.samples}
+        assert len(kinds) == 4, "groups with and without a correct response have samples with and without a prompt"
+        learner = Learner(config, config.recipe, read_hf_config(MODEL), mesh, temperature=TEMPERATURE)
+        rank_batch = scatter(learner, SelectedSamples(groups, credit_groups(config.recipe, groups, LIMIT)))
+        rank_batch.batch.rollout_logprobs = learner.score(rank_batch.whole())[0]
+        learner.backward(*learner.updates(learner.annotate(rank_batch)))
+        return gradients_of(learner.policy, learner)
+
+    differs = difference(gradients(aggregation="seq_mean_token_mean"), expected)
+    print(f"| sdpo | {differs:.1e} |")
+    assert differs < BOUND < difference(gradients(), expected) / 100

@@ -34,6 +34,8 @@ class Drawn:
     added: bool = False  # by the user's hook
     off_policy: bool = False  # added, and not sampled from `context`
     pool_pass_rate: float = 0.0  # of all samples of its prompt, without the added ones
+    has_teacher: bool = True  # false if recipe.teacher_prompt gives it no prompt
+    teacher_context: list[int] | None = None  # what the teacher reads, if that is not `context`
 
     def of_own(self, values: list) -> list:
         return [value for value, own in zip(values, self.own, strict=True) if own]

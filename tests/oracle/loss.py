@@ -23,6 +23,7 @@ class Token:
     held: bool = True  # whether a proximal term of proximal_level=token applies to it
     divergence: Dual | float = 0.0  # from the teacher, with kl_top_k
     behavior: float = 0.0  # by whatever has produced it; `rollout` of an off-policy sample is the old policy's
+    has_teacher: bool = True  # without one, it has no KL term, and `ref` means nothing
 
 
 @dataclass
@@ -149,6 +150,8 @@ def token_weight(r, responses: list[Response], response: Response, limit: int) -
 def kl_estimate(r, token: Token, mismatch: float):
     """Of KL(policy || reference) from one token: Schulman's k1, k2, k3; the gradient of k1 is that of k2. k3_ratio:
     DeepSeek-V3.2, arXiv 2512.02556, equation 7, whose ratio is to the policy that sampled."""
+    if not token.has_teacher:
+        return 0.0
     if r.kl_top_k:
         return token.divergence
     if r.kl_estimator == "k1":
@@ -170,6 +173,7 @@ def with_kl(r, responses: list[Response]) -> list[Response]:
     for response in responses:
         corrected = r.mismatch != "none" or r.rejection != "none"  # weighted as if the old policy had sampled
         gained = [r.kl_coef * (token.ref - (token.old if corrected else token.rollout)) for token in response.tokens]
+        gained = [gain if token.has_teacher else 0.0 for gain, token in zip(gained, response.tokens, strict=True)]
         if r.kl_in == "reward":
             gained = [math.fsum(gained[i:]) for i in range(len(gained))]
         rows.append([a + g for a, g in zip(response.advantages, gained, strict=True)])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import inspect
 import math
+import re
 import runpy
 from collections import defaultdict
 from copy import deepcopy
@@ -19,9 +20,11 @@ from oracle.additions import added_samples, problem_of
 from oracle.credit import Sample, mean
 from oracle.drawn import Drawn
 from oracle.dual import Dual, chain
+from oracle.failures import NO_VERDICT
 from oracle.groups import members_of, own_samples
 from oracle.records import Run
 from oracle.report import Inconsistent
+from oracle.teacher_prompts import give_teacher_contexts
 
 
 class Functions:
@@ -37,6 +40,11 @@ class Functions:
         for field, adapter in adapters.items():
             name, lag = getattr(r, field), config.schedule.max_staleness if field in ("group_hook", "filter") else 0
             setattr(r, field, name and partial(adapter, partial(self._call, loaded(name), r.arguments or {}, lag)))
+        self._teacher_prompt = getattr(r, "teacher_prompt", None) if r.has_reference else None
+        self._teacher_function = None
+        if re.fullmatch(r"[\w.]+:\w+", self._teacher_prompt or ""):
+            lag = config.schedule.max_staleness
+            self._teacher_function = partial(self._call, loaded(self._teacher_prompt), r.arguments or {}, lag)
         self._config, self._callbacks = config, [(loaded(name), {}) for name in getattr(config.run, "callbacks", ())]
 
     def begin_step(self, step: int, sampled: list[list[Drawn]]) -> list[list[Drawn]]:
@@ -48,7 +56,18 @@ class Functions:
             group += self.recipe.group_hook(group, pass_rate) if self.recipe.group_hook else []
             for sample in group:
                 sample.pool_pass_rate = pass_rate
+            if self._teacher_prompt and not self._run.demonstrations:
+                self._give_teacher_contexts(group)
         return sampled
+
+    def _give_teacher_contexts(self, group: list[Drawn]) -> None:
+        for sample in group:
+            sample.has_teacher = False
+        members = members_of(self.recipe, group, self._config.schedule.samples_per_prompt)
+        valid = [s for s in members if s.valid]
+        if valid and any(s.record["status"] not in NO_VERDICT for s in (*own_samples(group), *valid)):
+            function = self._teacher_function and partial(self._teacher_function, **about(valid))
+            give_teacher_contexts(self._run, valid, function)
 
     def _added(self, function, group: list[Drawn], pass_rate: float) -> list[Drawn]:
         members = members_of(self.recipe, group, self._config.schedule.samples_per_prompt)
@@ -132,7 +151,8 @@ def objectives(function, response, log_ratios: list[Dual], has_reference: bool) 
     variables = [*(t.logp for t in response.tokens), *log_ratios, *(t.entropy for t in response.tokens)]
     inputs = doubles([x.value for x in variables]).requires_grad_()
     given = dict(zip(("logprobs", "log_ratio", "entropy"), inputs.view(3, -1), strict=True))
-    given |= {"ref_logprobs": doubles([t.ref for t in response.tokens])} if has_reference else {}
+    references = [t.ref if t.has_teacher else t.logp.value for t in response.tokens]
+    given |= {"ref_logprobs": doubles(references)} if has_reference else {}
     given["old_logprobs"] = (given["logprobs"] - given["log_ratio"]).detach()
     given["rollout_logprobs"] = doubles([t.behavior for t in response.tokens])
     given |= {"added": torch.tensor(response.added), "off_policy": torch.tensor(response.off_policy)}

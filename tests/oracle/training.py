@@ -131,7 +131,8 @@ class Stage:
         batches: dict[int, MiniBatch] = defaultdict(lambda: MiniBatch([], []))
         for s, prompt, advantage in kept:
             place = prompts.index(prompt) if r.objective == "dpo" else prompt
-            if tokens := [Token(0.0, 0.0, rollout, 0.0, behavior=rollout) for rollout in s.of_own(s.logprobs)]:
+            blank = Token(0.0, 0.0, 0.0, 0.0, has_teacher=s.has_teacher)
+            if tokens := [replace(blank, rollout=rollout, behavior=rollout) for rollout in s.of_own(s.logprobs)]:
                 batch = batches[place // (config.schedule.minibatch_prompts or len(sampled))]
                 batch.drawn.append(s)
                 of_tokens = advantage if isinstance(advantage, list) else [advantage] * len(tokens)
@@ -185,7 +186,11 @@ class Stage:
             if self.reference
             else {}
         )
-        return {name: [*values.double().split([sum(s.own) for s in drawn])] for name, values in columns.items()}
+        scored = {name: [*values.double().split([sum(s.own) for s in drawn])] for name, values in columns.items()}
+        for place, sample in enumerate(drawn):
+            if not sample.has_teacher:
+                scored["ref_logprobs"][place] = scored["logprobs"][place]
+        return scored
 
     def _update_policy(self, batch: MiniBatch, step: int) -> dict[str, Estimate]:
         config, r, weights = self.config, self.r, self.policy.weights()
@@ -212,7 +217,8 @@ class Stage:
         self.trace.exact["optim/lr"] = lr
         measured = {"optim/loss": value, "optim/grad_norm": Estimate(float(gradient.norm()), gradient)}
         if self.reference:
-            gaps = scores.new_tensor([t.ref - t.logp.value for x in responses if not x.added for t in x.tokens])
+            taught = [t for x in responses if not x.added for t in x.tokens if t.has_teacher]
+            gaps = scores.new_tensor([t.ref - t.logp.value for t in taught])
             k3 = gaps.clamp(max=20).expm1() - gaps.clamp(max=20)
             measured |= {f"policy/kl_{k}": Estimate(float(kl.sum()), kl) for k, kl in (("k1", -gaps), ("k3", k3))}
         return measured
@@ -240,7 +246,7 @@ class Stage:
             trace.exact |= {"samples/kept": len(counts), "tokens/kept": sum(counts)}
         for name, estimates in measured.items():
             trace.metrics[name] = mean = Estimate.mean(estimates)
-            if name.startswith("policy/kl") and not len(mean.parts):  # all samples were added
+            if name.startswith("policy/kl") and not len(mean.parts):  # all samples were added, or have no teacher
                 del trace.metrics[name]
             elif name.startswith("policy/kl"):
                 trace.metrics[name] = Estimate(
@@ -265,7 +271,7 @@ class Stage:
 
     def _divergences(self, run: Pass, weights: Weights, batch: MiniBatch) -> Tensor:
         """At each sampled token, the KL to the teacher over its likeliest tokens and the rest as one."""
-        read = self.teacher(self.reference, [replace(s, routes=None) for s in batch.drawn])
+        read = self.teacher(self.reference, [replace(s, routes=None) for s in as_taught(batch.drawn)])
         likeliest, own = read.logprobs(self.reference, 1.0).detach().topk(self.r.kl_top_k), run.logprobs(weights, 1.0)
         p, q = (values.exp() for values in (own.gather(1, likeliest.indices), likeliest.values))
         p, q = (torch.cat([values, (1 - values.sum(1, keepdim=True)).clamp(min=1e-30)], 1) for values in (p, q))
@@ -279,7 +285,8 @@ class Stage:
     def _reference_logprobs(self, batch: MiniBatch) -> list[float]:
         """A teacher reads its last row in place of a token that it lacks."""
         last = len(self.reference[EMBEDDING]) - 1
-        read = [replace(s, context=[min(i, last) for i in s.context], routes=None, support=None) for s in batch.drawn]
+        taught = as_taught(batch.drawn)
+        read = [replace(s, context=[min(i, last) for i in s.context], routes=None, support=None) for s in taught]
         run = self.teacher(self.reference, read)
         self.trace.margins[EXPERTS] += run.gaps
         logprobs, _ = self._scores(replace(run, targets=run.targets.clamp(max=last)), self.reference)
@@ -291,6 +298,11 @@ class Stage:
             return 0.0
         counted = micro_batch(learner, run, batch.drawn, batch.rows)
         return learner.router_aux_loss * balance_loss(run, counted, self.network.experts_per_token, self.trace)
+
+
+def as_taught(drawn: list[Drawn]) -> list[Drawn]:
+    """The samples in the contexts in which the teacher reads them."""
+    return [replace(s, context=s.teacher_context or s.context) for s in drawn]
 
 
 def joined(value: Dual, inputs: Tensor) -> tuple[Tensor, Estimate]:

@@ -53,6 +53,15 @@ def test_other_kinds_of_run_update_their_policy_at_full_length(settings, tmp_pat
 
 
 @pytest.mark.full
+def test_teacher_prompts_are_rehearsed_at_their_limit(tmp_path):
+    done = rehearse(tmp_path / "run", "recipe=sdpo", "recipe.max_teacher_prompt_tokens=70", "--keep")
+    assert done.returncode == 0, done.stdout + done.stderr
+    steps = rows_of(tmp_path / "run.rehearsal/run/metrics.jsonl")[1:]
+    assert [(row["teacher/prompted"], row["teacher/prompt_tokens"]) for row in steps] == [(1, 70)] * 2
+    assert all(row["optim/grad_norm"] > 0 for row in steps)
+
+
+@pytest.mark.full
 def test_recurrent_layers_are_also_rehearsed_on_a_tree(nemotron_h, tmp_path):
     """The prompts are too short for auto to share them."""
     settings = f"model.path={nemotron_h} data.max_prompt_tokens=8 rollout.engines=1 recipe=reinforce"
