@@ -1,9 +1,9 @@
 # The settings that all arms of plan.md share. run.py writes the problems, and sets each arm's recipe.
 run:
   dir: runs/self_distillation
-  steps: 16
+  steps: 10
   evaluate_every: 0
-  checkpoint_every: 4
+  checkpoint_every: 5
   keep_checkpoints: 1
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct

@@ -95,7 +95,7 @@ def run_part(part: str) -> dict[str, Any]:
     arm, seed = part.split("_")
     command, *overrides = {
         "grpo": ["train"],
-        "opsd": ["train", "recipe=opsd", f"recipe.teacher_prompt={json.dumps(PROMPTS[chosen])}"],
+        "opsd": ["train", "recipe=opsd", f"recipe.teacher_prompt={PROMPTS[chosen]}"],
         "sft": ["sft", "data.answer_key=target"],
     }[arm]
     megarl(command, *overrides, f"run.dir={folder}", f"run.seed={seed}", "--resume")
