@@ -59,7 +59,9 @@ def evaluate(folder: Path, split: str, prompts: list[str], *overrides: str) -> R
     megarl("eval", f"run.dir={folder}", f"data.eval={json.dumps(sets)}", *overrides)
     responses: Responses = {prompt: [] for prompt in prompts}
     for row in map(json.loads, (folder / "problems.jsonl").read_text(encoding="utf-8").splitlines()):
-        responses[row["set"]].append([None if s["status"] == "truncated" else s["response"] for s in row["samples"]])
+        if row["sample"] == 0:
+            responses[row["set"]].append([])
+        responses[row["set"]][-1].append(None if row["status"] == "truncated" else row["response"])
     return responses
 
 

@@ -88,6 +88,7 @@ def test_no_other_function_can_read_the_feedback(field):
         check_own(config_of({"name": "grpo", field: function("lambda *, feedback: None")}).recipe)
 
 
+@pytest.mark.processes
 def test_a_sum_of_rewards_has_the_feedback_of_all_its_terms():
     Path("written.py").write_text(
         "".join(f"{n} = lambda response, answer: dict(score=0, feedback='{n}')\n" for n in "fg")
@@ -141,7 +142,7 @@ def test_a_served_teacher_reads_the_teacher_prompt_and_a_failure_costs_only_the_
         return request.get("prompt", [0])[0] == 9
 
     with mock_teacher.teacher(fails=fails, context=600) as url:
-        served = {"url": f"{url}/v1", "model": str(llama), "retries": 0}
+        served = {"url": url, "model": str(llama), "retries": 0}
         config = config_of("opsd", teacher=served, rollout={"max_response_tokens": 100})
         with pytest.raises(UserError, match="--max-model-len 601"):
             check_teacher(config, AutoTokenizer.from_pretrained(llama))
