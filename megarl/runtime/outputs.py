@@ -215,17 +215,6 @@ def check_own(file: Path, signature: str, fix: str = "move it away") -> None:
         raise UserError(f"{file} was not written by megarl, and would be overwritten; {fix}")
 
 
-def reserve(file: Path, size: int) -> None:
-    """Create a file with its disk space allocated. A full disk is then an OSError here, and not a bus error when the
-    file is written through a memory map."""
-    with file.open("xb") as opened:
-        try:
-            if size:
-                os.posix_fallocate(opened.fileno(), 0, size)
-        except OSError as error:
-            raise OSError(error.errno, error.strerror, str(file)) from None
-
-
 def check_file_system(folder: Path, key: str) -> None:
     """Raise UserError unless the folder's file system can do what a run needs, unlike most mounts of object stores."""
     with scratch(folder, "trial") as place:

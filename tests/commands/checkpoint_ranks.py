@@ -13,7 +13,9 @@ from typing import Any
 import torch
 
 from megarl.config import LearnerConfig, parse_config
-from megarl.learner.checkpoints.checkpoint import CheckpointStore, load_model
+from megarl.learner.checkpoints.checkpoint import CheckpointStore, model_filler, open_verified
+from megarl.learner.checkpoints.saving import METADATA
+from megarl.learner.checkpoints.shards import tensors_of
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import build_model, transformer_config
@@ -28,7 +30,8 @@ LAYOUTS = {"TP=2": (2, 1), "PP=2": (1, 2), "TP=2 PP=2": (2, 2)}
 def load(checkpoint: Path, hf_config: Any, config: LearnerConfig, mesh: Mesh) -> dict[str, torch.Tensor]:
     """The Hugging Face tensors that stream out of a model filled from the checkpoint, on rank 0."""
     model = build_model(hf_config, transformer_config(hf_config, config, "fp32"), mesh)
-    load_model(model, mesh, checkpoint)
+    state = model.sharded_state_dict(metadata=METADATA)
+    model_filler(model, mesh, open_verified(checkpoint, mesh))(part.data for part in tensors_of(state))
     return {name: tensor.clone() for name, tensor in WeightStream(model, architecture(hf_config), mesh).tensors()}
 
 

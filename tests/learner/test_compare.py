@@ -1,7 +1,7 @@
 """megarl's model against transformers', part by part, and the certificate of a conversion."""
 
 import json
-from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
@@ -9,11 +9,19 @@ from model_families import DISTINCT
 
 from megarl.config import LearnerConfig
 from megarl.learner.conversion.certificate import certificate
-from megarl.learner.conversion.compare import first_parted, read_by_megarl, read_by_transformers, read_widened
+from megarl.learner.conversion.compare import (
+    first_parted,
+    read_by_megarl,
+    read_by_transformers,
+    read_by_transformers_in_layers,
+    read_widened,
+)
+from megarl.learner.conversion.layers import LayeredModel
 from megarl.learner.model import build_model, transformer_config
 from megarl.learner.modules import layers
 from megarl.learner.weights import load_hf_weights
 from megarl.models.family import architecture, read_hf_config
+from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.types import UserError
 
 TOKENS = torch.arange(40) * 7 % 51
@@ -25,6 +33,19 @@ def make(folder, mesh, precision="fp32"):
     model = build_model(hf_config, transformer_config(hf_config, LearnerConfig(), precision), mesh)
     load_hf_weights(model, arch, mesh, folder)
     return model, arch
+
+
+def certified(model, arch, precision, folder, mesh):
+    """Return the certificate of a conversion whose output has this model's weights."""
+    layered = LayeredModel(model, arch)
+    return json.loads(certificate(layered, lambda rows: None, precision, folder, folder, mesh))
+
+
+@pytest.mark.parametrize("family", DISTINCT)
+def test_transformers_computes_the_same_with_one_layer_in_memory(request, family):
+    folder = request.getfixturevalue(family)
+    (whole,) = read_by_transformers(folder, torch.float32, [TOKENS])
+    assert torch.equal(read_by_transformers_in_layers(folder, TOKENS).logprobs, whole.logprobs)
 
 
 @pytest.mark.parametrize("family", DISTINCT)
@@ -52,15 +73,35 @@ def test_a_bf16_model_that_is_widened_to_fp32_is_as_exact_as_an_fp32_model(reque
 
 def test_no_certificate_for_a_fault_that_the_noise_of_bf16_hides(mesh, qwen3, monkeypatch):
     model, arch = make(qwen3, mesh, "bf16")
-    sound = json.loads(certificate(model, arch, "bf16", qwen3, qwen3, mesh))["logprobs_against_transformers"]
-    assert sound["both_widened_to_fp32"]["largest_difference"] < 1e-5
+    sound = certified(model, arch, "bf16", qwen3, mesh)["logprobs_against_transformers"]
+    assert sound["largest_difference"] < 1e-5
     rotate = layers._rotate
     monkeypatch.setattr(layers, "_rotate", lambda x, places, frequencies: rotate(x, places, frequencies.bfloat16()))
     with pytest.raises(UserError, match="log-probs differ"):
-        certificate(model, arch, "bf16", qwen3, qwen3, mesh)
-    bf16_bytes = sum(param.nbytes for param in model.parameters())
-    monkeypatch.setattr("megarl.learner.conversion.certificate.memory_left", lambda: bf16_bytes)
-    assert "both_widened" not in certificate(model, arch, "bf16", qwen3, qwen3, mesh)
+        certified(model, arch, "bf16", qwen3, mesh)
+
+
+def test_tensors_are_verified_where_a_layer_does_not_fit_in_float32(mesh, qwen2, monkeypatch):
+    monkeypatch.setattr("megarl.learner.conversion.certificate.memory_left", lambda: 0)
+    model, arch = make(qwen2, mesh)
+    found = certified(model, arch, "fp32", qwen2, mesh)
+    assert found["logprobs_against_transformers"].startswith("not compared")
+    assert found["tensors_equal_bit_for_bit"] == 4 * 12 + 3
+    model.layers[3].mlp.linear_fc2.weight.data[0, 0] += 1
+    with pytest.raises(UserError, match=r"layers\.3\.mlp\.down_proj\.weight isn't the same"):
+        certified(model, arch, "fp32", qwen2, mesh)
+
+
+def test_a_model_is_compared_in_the_memory_of_a_few_of_its_layers(mesh, tiny_model, monkeypatch):
+    folder = tiny_model("qwen2", num_hidden_layers=24)
+    model, arch = make(folder, mesh)
+    size = sum(param.data.fill_(torch.nan).nbytes for param in model.parameters())
+    monkeypatch.setattr("megarl.learner.conversion.certificate.memory_left", lambda: size // 4)
+    layered = LayeredModel(model, arch)
+    load = partial(layered.load_hf, HuggingFaceFiles(folder))
+    found = json.loads(certificate(layered, load, "fp32", folder, folder, mesh))
+    assert found["logprobs_against_transformers"]["largest_difference"] < 1e-5
+    assert all(param.isnan().all() for param in model.parameters())
 
 
 @pytest.mark.parametrize("family", DISTINCT)
@@ -89,13 +130,13 @@ def test_the_first_part_that_computes_something_else_is_named(mesh, qwen2, broke
 
 def test_a_certificate_tells_what_was_compared(mesh, qwen2):
     model, arch = make(qwen2, mesh, "bf16")
-    found = json.loads(certificate(model, arch, "bf16", qwen2, qwen2, mesh))
+    found = certified(model, arch, "bf16", qwen2, mesh)
     assert (found["tensors_equal_bit_for_bit"], found["tensors_rounded"]) == (0, 4 * 12 + 3)
     assert 0 < found["largest_rounding_error"] <= 2**-8
-    exact = json.loads(certificate(make(qwen2, mesh)[0], arch, "fp32", qwen2, qwen2, mesh))
+    exact = certified(make(qwen2, mesh)[0], arch, "fp32", qwen2, mesh)
     assert (exact["tensors_equal_bit_for_bit"], exact["tensors_rounded"]) == (4 * 12 + 3, 0)
-    assert found["logprobs_against_transformers"]["tokens"] == 63
-    assert 0 < found["logprobs_against_transformers"]["mean_difference"] < 0.05
+    assert found["logprobs_against_transformers"]["tokens"] == min(256, arch.max_position_embeddings) - 1
+    assert found["logprobs_against_transformers"]["mean_difference"] < 1e-5
     assert "config.json" in found["sha256"] and len(found["sha256"]["model.safetensors"]) == 64
     assert "megatron-core" in found["versions"]
 
@@ -106,32 +147,9 @@ def test_no_certificate_for_a_tensor_that_lost_a_bit_or_a_model_that_computes_so
     with torch.no_grad():
         weight.view(torch.int32)[5, 7] ^= 1
     with pytest.raises(UserError, match=r"model\.layers\.3\.mlp\.gate_proj\.weight isn't the same on both sides"):
-        certificate(model, arch, "fp32", qwen2, qwen2, mesh)
+        certified(model, arch, "fp32", qwen2, mesh)
     model, arch = make(qwen2, mesh)
     for layer in model.layers:
         layer.self_attention.core_attention.inv_freq = layer.self_attention.core_attention.inv_freq * 2
     with pytest.raises(UserError, match=r"log-probs differ .* from the attention of layer 0 on; nothing was written"):
-        certificate(model, arch, "fp32", qwen2, qwen2, mesh)
-
-
-def test_the_bf16_rounding_of_transformers_refuses_no_conversion(mesh, qwen2, monkeypatch):
-    def noisy_in_bf16(folder, dtype, sequences):
-        readings = read_by_transformers(folder, dtype, sequences)
-        return [replace(one, logprobs=one.logprobs - 0.2 * (dtype == torch.bfloat16)) for one in readings]
-
-    monkeypatch.setattr("megarl.learner.conversion.certificate.read_by_transformers", noisy_in_bf16)
-    model, arch = make(qwen2, mesh, "bf16")
-    found = json.loads(certificate(model, arch, "bf16", qwen2, qwen2, mesh))["logprobs_against_transformers"]
-    assert found["compared"].endswith("in torch.float32") and found["mean_difference"] < 0.05
-
-    with monkeypatch.context() as patch:  # no room for fp32
-        patch.setattr(
-            "megarl.learner.conversion.certificate.memory_left", lambda: sum(p.nbytes for p in model.parameters())
-        )
-        with pytest.raises(UserError, match="log-probs differ"):
-            certificate(model, arch, "bf16", qwen2, qwen2, mesh)
-
-    for layer in model.layers:  # a real mismatch remains in fp32
-        layer.self_attention.core_attention.inv_freq = layer.self_attention.core_attention.inv_freq * 2
-    with pytest.raises(UserError, match="log-probs differ"):
-        certificate(model, arch, "bf16", qwen2, qwen2, mesh)
+        certified(model, arch, "fp32", qwen2, mesh)

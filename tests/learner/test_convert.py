@@ -8,11 +8,14 @@ from pathlib import Path
 
 import pytest
 import torch
-from model_families import families_with
+from model_families import DISTINCT, families_with
 from safetensors.torch import load_file
 
 from megarl.learner.conversion import convert as module
-from megarl.learner.conversion.convert import convert
+from megarl.learner.conversion.convert import certificate_of, convert
+from megarl.learner.conversion.layers import LayeredModel
+from megarl.models.family import architecture, read_hf_config
+from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.runtime.files import NotWritten
 from megarl.types import UserError
 
@@ -45,7 +48,7 @@ def test_only_a_certificate_is_replaced_by_a_certificate(qwen2, mesh, tmp_path):
     assert not (tmp_path / "mine").exists()
 
 
-@pytest.mark.parametrize("limit", [10_000, 500_000], ids=["for the scratch files", "for the output"])
+@pytest.mark.parametrize("limit", [10_000, 500_000], ids=["for the first tensor", "for a later one"])
 def test_too_little_room_is_one_line_and_leaves_nothing(qwen2, mesh, tmp_path, limit):
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (limit, limits[1]))
@@ -70,14 +73,33 @@ def test_a_conversion_and_back_keeps_every_bit_also_of_an_mtp_layer(family, requ
     assert keys.items() >= ({"first_k_dense_replace": 1} if family == "glm4_moe_lite" else routing).items()
 
 
+@pytest.mark.parametrize("family", DISTINCT)
+def test_every_family_converts_to_bf16_and_back_with_certificates(family, request, mesh, tmp_path):
+    source = request.getfixturevalue(family)
+    convert("to-megatron", source, tmp_path / "checkpoint", "bf16", mesh, certify=True)
+    convert("to-hf", tmp_path / "checkpoint", tmp_path / "out", None, mesh, certify=True)
+    arch = architecture(read_hf_config(source))
+    before, after = (dict(HuggingFaceFiles(folder).tensors(arch)) for folder in (source, tmp_path / "out"))
+    assert all(torch.equal(before[name].to(tensor.dtype), tensor) for name, tensor in after.items())
+    for out in ("checkpoint", "out"):
+        proof = json.loads(certificate_of(tmp_path / out).read_text())
+        assert proof["logprobs_against_transformers"]["largest_difference"] < 1e-4
+
+
+def test_a_tensor_that_is_written_wrongly_is_refused(qwen2, mesh, tmp_path, monkeypatch):
+    read_piece = LayeredModel.read_piece
+    monkeypatch.setattr(LayeredModel, "read_piece", lambda *arguments: read_piece(*arguments).flip(-1))
+    with pytest.raises(UserError, match="isn't the same on both sides"):
+        convert("to-megatron", qwen2, tmp_path / "out", None, mesh, certify=True)
+    assert os.listdir(tmp_path) == []
+
+
 def test_open_files_and_memory_maps_do_not_grow_with_the_experts(tiny_model, mesh, tmp_path, monkeypatch):
     held, certify = [], module.certificate
 
     def counting(*arguments, **named):  # the last step, for which everything is open
         maps = Path("/proc/self/maps").read_text().splitlines()
         held.append((sum(str(tmp_path) in line for line in maps), len(os.listdir("/proc/self/fd"))))
-        sizes = [(param.untyped_storage().nbytes(), param.nbytes) for param in arguments[0].parameters()]
-        assert all(stored == own for stored, own in sizes), "the checkpoint's writer would copy views into memory"
         return certify(*arguments, **named)
 
     monkeypatch.setattr(module, "certificate", counting)

@@ -12,7 +12,7 @@ from megarl.config import dump_config, load_config
 from megarl.run.eval_store import check_continues
 from megarl.run.resume import check_run_folder, check_unclaimed, recorded_config, run_folder
 from megarl.runtime.files import holder, locked, refusal, write_whole
-from megarl.runtime.outputs import check_new_folder, new_folder, remove_own, reserve, scratch
+from megarl.runtime.outputs import check_new_folder, new_folder, remove_own, scratch
 from megarl.runtime.records import config_file, config_name
 from megarl.runtime.versions import package_versions
 from megarl.types import UserError
@@ -76,11 +76,6 @@ def test_a_full_disk_is_named_by_the_folder_and_not_by_scratch_files(tmp_path):
     with new_folder(tmp_path / "out") as partial, scratch(partial, "parameters") as inner:
         said = refusal(OSError(errno.ENOSPC, "", str(inner / "7")))
     assert said == f"{tmp_path}: No space left on device; free some space"
-
-
-def test_reserved_space_is_allocated(tmp_path):
-    reserve(tmp_path / "file", 1 << 20)
-    assert (tmp_path / "file").stat().st_blocks * 512 >= 1 << 20
 
 
 def test_a_users_files_named_like_a_lock_or_a_partial_file_stay(tmp_path):

@@ -21,7 +21,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.storage import WriteResult
 
 from megarl.config.checkpoint_format import GATHERED, Format
-from megarl.learner.checkpoints.shard_writer import DeferredSave
+from megarl.learner.checkpoints.shard_writer import DeferredSave, Read
 from megarl.runtime.files import NotWritten, refusal
 from megarl.runtime.io_progress import footprint
 from megarl.runtime.phases import LOOK_SECONDS, report_progress
@@ -44,23 +44,23 @@ class Saving:
     """A save of sharded states in the background; each folder is a Megatron checkpoint once `finish` returns.
 
     The constructor and `finish` are collective; both raise NotWritten, in one line, if a rank can't write. Between them
-    the tensors may change, unless `copies` is false: then they are written from where they are. Each rank's writer
-    thread calls `then`, with a function by which that reports progress, when the rank's part is written, and `finish`
-    returns the result. Data-parallel ranks divide the writing of the weights among them.
+    the tensors may change. Each rank's writer thread calls `then`, with a function by which that reports progress, when
+    the rank's part is written, and `finish` returns the result. Data-parallel ranks divide the writing of the weights
+    among them. `read` is as for `DeferredSave`.
     """
 
     def __init__(
         self,
         states: dict[Path, dict[str, Any]],
         then: Callable[[Callable[[], None]], Any] = lambda advance: None,
-        copies: bool = True,
+        read: Read | None = None,
         format: Format = GATHERED,
     ) -> None:
         self._saves: list[DeferredSave] = []
         self._outcomes: list[list[WriteResult] | str] = []  # of each save: where its shards lie, or why they don't
         replicas = parallel_state.get_data_parallel_group(with_context_parallel=True)
         for folder, state in states.items():
-            save = DeferredSave(folder, dist.get_rank(), _storages(state) if copies else set())
+            save = DeferredSave(folder, dist.get_rank(), _storages(state), read)
             strategy = FullyParallelSaveStrategyWrapper(save, replicas)
             with quiet():
                 dist_checkpointing.save(

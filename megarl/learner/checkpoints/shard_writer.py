@@ -26,6 +26,7 @@ from megarl.runtime.phases import report_progress
 from megarl.runtime.storage import with_retries
 
 UNFLUSHED_BYTES = 1 << 32  # at most, in one file
+Read = Callable[[Tensor], Tensor]  # a shard that holds no values -> a new tensor with them
 
 
 class DeferredSave:
@@ -34,10 +35,12 @@ class DeferredSave:
     That call only copies this rank's shards to the host. Tensors whose storage isn't among the `changing` addresses
     stay where they are, if that is the host. Each rank then calls `write_shards`, rank 0 calls `write_index`, and all
     call the `finalize_fns`, with which Megatron marks the checkpoint as complete.
+
+    With `read`, nothing is copied: it gives each shard's values when they are written.
     """
 
-    def __init__(self, folder: Path, rank: int, changing: set[int]) -> None:
-        self.folder, self._rank, self._changing = folder, rank, changing
+    def __init__(self, folder: Path, rank: int, changing: set[int], read: Read | None = None) -> None:
+        self.folder, self._rank, self._changing, self._read = folder, rank, changing, read
         self.file = folder / f"__{rank}_0.distcp"
         self.plan = SavePlan([])
         self.finalize_fns: list[Callable[[], None]] = []
@@ -61,7 +64,7 @@ class DeferredSave:
         def write() -> list[WriteResult]:
             writer = FileSystemWriter(self.folder, per_thread_copy_ahead=0)  # which otherwise uses a CUDA stream
             writer.set_up_storage_writer(False, rank=self._rank, use_collectives=False)
-            source: Any = _PacedSource(self._staged, self.file, advance)
+            source: Any = _PacedSource(self._staged, self.file, advance, self._read)
             try:
                 return writer.write_data(writer.prepare_local_plan(self.plan), source).wait()
             except RuntimeError as error:  # torch.save raises its own while it handles the system's
@@ -79,7 +82,7 @@ class DeferredSave:
 
     def _on_host(self, data: Tensor | io.BytesIO) -> Tensor | io.BytesIO:
         """Return the data in pageable memory: torch rounds pinned memory up to powers of two, and never frees it."""
-        if not isinstance(data, Tensor):
+        if self._read or not isinstance(data, Tensor):
             return data
         storage = data.untyped_storage()
         is_view = storage.nbytes() != data.nbytes  # torch.save would store the whole storage
@@ -90,9 +93,12 @@ class _PacedSource:
     """Hands shards to torch's writer, and flushes the file in between. A node's page cache can take all of its shards,
     and one fsync at the end would then be as long as the whole save, without any sign of progress."""
 
-    def __init__(self, staged: dict[MetadataIndex, Any], file: Path, advance: Callable[[], None]) -> None:
-        self._staged, self._file, self._advance = staged, file, advance
+    def __init__(
+        self, staged: dict[MetadataIndex, Any], file: Path, advance: Callable[[], None], read: Read | None
+    ) -> None:
+        self._staged, self._file, self._advance, self._read = staged, file, advance, read
         self._pace, self._unflushed_bytes = Pace(UNFLUSHED_BYTES), 0
+        self._last_read: Tensor | None = None
 
     def resolve_data(self, item: WriteItem) -> Tensor | io.BytesIO:
         if self._unflushed_bytes >= self._pace.size:
@@ -100,6 +106,10 @@ class _PacedSource:
                 fsync(self._file)
             self._unflushed_bytes = 0
         data = self._staged[item.index]
+        if self._read and isinstance(data, Tensor):
+            if self._last_read is not None:  # it is written, but torch would hold it until the file is closed
+                self._last_read.untyped_storage().resize_(0)
+            data = self._last_read = self._read(data)
         self._unflushed_bytes += data.nbytes if isinstance(data, Tensor) else 0
         self._advance()
         return data

@@ -13,7 +13,7 @@ import zipfile
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from copy import copy
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -88,7 +88,7 @@ class Shards(dcp.FileSystemReader):
             for piece in pieces(part):
                 same_memory = piece.data.untyped_storage().data_ptr() == part.data.untyped_storage().data_ptr()
                 assert same_memory and piece.data.is_contiguous(), f"{piece.key} can't be read in place"
-                by_key[piece.key].append(copy(piece))  # Megatron rebinds its data
+                by_key[piece.key].append(_as_chunk(piece))
         if lacking := sorted(by_key.keys() - self.dtypes.keys()):
             raise Unreadable(f"it lacks {', '.join(lacking[:3])}")
         firsts = [first for first, *_ in by_key.values()]
@@ -159,6 +159,13 @@ def tensors_of(state: dict[str, Any]) -> list[Sharded]:
 def pieces(part: Sharded) -> list[ShardedTensor]:
     """Return the pieces in which a tensor is stored: gate and up projection, for example, are stored apart."""
     return list(nested_values(part.build())) if isinstance(part, ShardedTensorFactory) else [part]
+
+
+def _as_chunk(piece: ShardedTensor) -> ShardedTensor:
+    """Return a piece as a free-standing chunk of the stored tensor. Of one in a grid, Megatron would list the chunks of
+    all ranks and layers, and demand that all of this rank's are read at once."""
+    data = piece.data.view((1,) * piece.prepend_axis_num + piece.data.shape)
+    return replace(piece, data=data, local_shape=tuple(data.shape), prepend_axis_num=0, axis_fragmentations=None)
 
 
 def is_extra(key: str) -> bool:

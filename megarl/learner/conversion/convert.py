@@ -1,14 +1,15 @@
-"""Converts a model between a Hugging Face folder and a Megatron distributed checkpoint, in one process."""
+"""Converts a model between a Hugging Face folder and a Megatron distributed checkpoint.
+
+One process does it, with one layer in memory at a time.
+"""
 
 from __future__ import annotations
 
-import mmap
 import os
 import signal
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from itertools import accumulate
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,51 +18,26 @@ from torch import Tensor
 
 from megarl.config import LearnerConfig, Precision
 from megarl.learner.checkpoints.base_model import base_of
-from megarl.learner.checkpoints.checkpoint import (
-    fill_model,
-    has_adapters,
-    load_model,
-    open_verified,
-    save_model,
-    stored_dtypes,
-)
+from megarl.learner.checkpoints.checkpoint import has_adapters, model_filler, open_verified, save_model, stored_dtypes
 from megarl.learner.checkpoints.integrity import how_verified
+from megarl.learner.checkpoints.shards import Shards
 from megarl.learner.conversion.certificate import SIGNATURE, cast, certificate
+from megarl.learner.conversion.layers import LayeredModel, Load, Rows
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage, build_model, params_dtype, transformer_config
-from megarl.learner.modules.lora import add_adapters, merged, save_adapters
+from megarl.learner.modules.lora import add_adapters, save_adapters
 from megarl.learner.modules.token_rows import add_token_rows
-from megarl.learner.weights import WeightStream, load_hf_weights
+from megarl.learner.weights import checked_files
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.carried import carried_tensors, compare_carried
 from megarl.models.storage.find_checkpoint import find_checkpoint
 from megarl.models.storage.hugging_face import HuggingFaceFiles, save_hf_model
-from megarl.models.weights import FLOAT32, hf_names, to_store
+from megarl.models.weights import FLOAT32, hf_names, hf_shape, to_store
 from megarl.runtime.files import NotWritten, refusal, write_whole
-from megarl.runtime.outputs import check_new_folder, check_own, new_folder, reserve, scratch
+from megarl.runtime.outputs import check_new_folder, check_own, new_folder
 from megarl.types import UserError
 
 PRECISIONS: dict[torch.dtype, Precision] = {torch.float32: "fp32", torch.bfloat16: "bf16"}
-ALIGNMENT = 64  # bytes, of a parameter in the scratch file, as in torch's allocator
-
-
-@contextmanager
-def _on_disk(model: Any, place: Path) -> Iterator[None]:
-    """Keep the model's parameters in one file in `place`, mapped into memory: the system loads what is used, and
-    writes it back when memory is short, so a model may be larger than the memory."""
-    params = [param for param in model.parameters() if param.device.type == "cpu"]
-    *offsets, size = accumulate((-(-param.nbytes // ALIGNMENT) * ALIGNMENT for param in params), initial=0)
-    with scratch(place, "parameters") as folder:
-        if params:
-            reserve(file := folder / "all", size)
-            with file.open("r+b") as opened:
-                mapped = mmap.mmap(opened.fileno(), size)
-        for param, offset in zip(params, offsets, strict=True):
-            # Not views of one tensor: the checkpoint's writer would copy those into memory.
-            param.data = torch.frombuffer(mapped, dtype=param.dtype, count=param.numel(), offset=offset).view_as(param)
-        yield
-        if params:
-            mapped.flush()  # raises if a write-back has failed, after which parameters may have been read as zeros
 
 
 def to_megatron(source: Path, out: Path, precision: Precision | None, mesh: Mesh, certify: bool = False) -> str:
@@ -73,18 +49,16 @@ def to_megatron(source: Path, out: Path, precision: Precision | None, mesh: Mesh
     dtypes = {tensor.dtype for name, tensor in files.tensors(arch) if not name.endswith(FLOAT32)}
     precision = precision or _precision_of(source, dtypes)
     model = _empty_model(hf_config, precision, mesh)
-    with new_folder(out) as partial, _on_disk(model, partial.parent):
-        load_hf_weights(model, arch, mesh, source)
-        save_model(model, mesh, partial, source)
-        carried = compare_carried(source, partial / "hf")
+    layered, not_read = LayeredModel(model, arch), f"; not read: {', '.join(files.unread)}" if files.unread else ""
+    with new_folder(out) as written:
+        save_model(model, mesh, written, source, partial(layered.read_piece, files))
+        del files  # which unmaps them
+        carried = compare_carried(source, written / "hf")
         if certify:
-            for param in model.parameters():
-                param.data.fill_(torch.nan)
-            load_model(model, mesh, partial)
-            proof = certificate(model, arch, precision, source, partial, mesh, carried=carried)
+            load = _from_checkpoint(model, mesh, open_verified(written, mesh))
+            proof = certificate(layered, load, precision, source, written, mesh, carried=carried)
     if certify:
         write_whole(certificate_of(out), proof)
-    not_read = f"; not read: {', '.join(files.unread)}" if files.unread else ""
     return _summary(out, len(hf_names(arch)), model, precision, dtypes, carried) + not_read
 
 
@@ -111,24 +85,47 @@ def to_hf(
     base, lora, initial, rounding = base_of(checkpoint, base_model) if has_adapters(shards) else (None, None, None, "")
     carried = len(carried_tensors(base or hf_folder))
     model = _empty_model(hf_config, "bf16" if dtypes == {torch.bfloat16} else "fp32", mesh)  # rounds nothing
-    with new_folder(out) as partial, _on_disk(model, partial.parent):
-        if base and lora:
-            load_hf_weights(model, arch, mesh, base, initial, rounding)
-            add_adapters(model, lora, mesh, arch)
-            add_token_rows(model, lora.tokens, mesh)
-            about["adapters_merged_into"] = str(base)
-        fill_model(model, mesh, shards)
-        stream = WeightStream(model, arch, mesh, merged(model)) if merges else WeightStream(model, arch, mesh)
-        tensors = _in_precision(stream.tensors(), precision, is_merged=bool(lora))
-        save_hf_model(partial, hf_folder, to_store(tensors, arch), carried_from=base)
-        compare_carried(base or hf_folder, partial)
+    if base and lora:
+        base_files = checked_files(model, arch, base, initial, rounding)
+        add_adapters(model, lora, mesh, arch)
+        add_token_rows(model, lora.tokens, mesh)
+        model_filler(model, mesh, shards)(param for param in model.parameters() if param.requires_grad)
+        about["adapters_merged_into"] = str(base)
+    layered = LayeredModel(model, arch)
+    load = partial(layered.load_hf, base_files) if lora else _from_checkpoint(model, mesh, shards)
+
+    def read_layer(layer: int | None) -> Iterator[tuple[str, Tensor]]:
+        with layered.loaded(layer, load) as rows:
+            yield from to_store(_in_precision(layered.hf_tensors(rows, merges), precision, bool(lora)), arch)
+
+    outline = (
+        (name, torch.empty(hf_shape(name, arch), dtype=param.dtype, device="meta"))
+        for weight, param in layered.rows
+        for name in weight.hf
+    )
+    with new_folder(out) as written:
+        planned = to_store(_in_precision(outline, precision, is_merged=False), arch)
+        save_hf_model(written, hf_folder, planned, carried_from=base, read_layer=read_layer)
+        compare_carried(base or hf_folder, written)
         if lora and not merges:
-            save_adapters(partial / "adapter", model, arch, lora, mesh, str(base))
+            with layered.loaded(None, load):  # trained tokens are saved as whole rows of the embedding
+                save_adapters(written / "adapter", model, arch, lora, mesh, str(base))
         if certify:
-            proof = certificate(model, arch, precision, partial, partial, mesh, of_checkpoint=about, carried=carried)
+            proof = certificate(layered, load, precision, written, written, mesh, of_checkpoint=about, carried=carried)
     if certify:
         write_whole(certificate_of(out), proof)
     return _summary(out, len(hf_names(arch)), model, precision, dtypes, carried)
+
+
+def _from_checkpoint(model: Stage, mesh: Mesh, shards: Shards) -> Load:
+    fill = model_filler(model, mesh, shards)
+
+    def load(rows: Rows) -> None:
+        for _, param in rows:
+            param.data = torch.full_like(param, torch.nan)  # what the checkpoint lacks then equals nothing
+        fill(param for _, param in rows)
+
+    return load
 
 
 def _in_precision(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -23,8 +23,11 @@ from megarl.runtime.storage import with_retries
 _UNFLUSHED_BYTES = 1 << 30  # at most
 
 
-def save_tensors(tensors: Mapping[str, Tensor], file: Path) -> None:
-    """Write a new safetensors file and flush it. After a transient error, the whole file is written again."""
+def save_tensors(tensors: Mapping[str, Tensor], file: Path, read: Callable[[str], Tensor] | None = None) -> None:
+    """Write a new safetensors file and flush it. After a transient error, the whole file is written again.
+
+    A tensor on the meta device stands for what `read` returns for its name, which is asked for when it is written.
+    """
     file.touch(exist_ok=False)
     dtype_names = _dtype_names({tensor.dtype for tensor in tensors.values()})
     names = sorted(tensors, key=lambda name: ([*dtype_names].index(tensors[name].dtype), name))
@@ -36,11 +39,16 @@ def save_tensors(tensors: Mapping[str, Tensor], file: Path) -> None:
         header[name] = {"dtype": dtype_names[tensor.dtype], "shape": [*tensor.shape], "data_offsets": [start, end]}
     encoded = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
     encoded += b" " * (-len(encoded) % 8)
-    parts = [memoryview(len(encoded).to_bytes(8, "little") + encoded)]
-    for name in names:
-        if tensors[name].numel():
-            parts.append(tensors[name].detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
-    with_retries(lambda: _write(parts, file), file)
+
+    def parts() -> Iterator[memoryview]:
+        yield memoryview(len(encoded).to_bytes(8, "little") + encoded)
+        for name in names:
+            tensor = read(name) if read and tensors[name].is_meta else tensors[name]
+            assert (tensor.shape, tensor.dtype) == (tensors[name].shape, tensors[name].dtype), name
+            if tensor.numel():
+                yield tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data
+
+    with_retries(lambda: _write(parts(), file), file)
 
 
 def _dtype_names(dtypes: set[torch.dtype]) -> dict[torch.dtype, str]:
@@ -51,7 +59,7 @@ def _dtype_names(dtypes: set[torch.dtype]) -> dict[torch.dtype, str]:
     return {by_text[text]: entry["dtype"] for text, entry in header.items()}
 
 
-def _write(parts: list[memoryview], file: Path) -> None:
+def _write(parts: Iterable[memoryview], file: Path) -> None:
     """Flush every few seconds: one fsync of the whole file would show the watchdog no progress."""
     pace, unflushed = Pace(_UNFLUSHED_BYTES), 0
     with file.open("wb", buffering=0) as opened:

@@ -22,6 +22,7 @@ ROWS = 8192  # compared at a time
 _TEXT_MODEL = r"(?:model\.){0,2}(?:language_model\.(?:model\.)?|text_model\.)?"
 _DECODER = re.compile(_TEXT_MODEL + r"((?:embed_tokens|layers|norm|norm_f|rotary_emb|\w*per_layer\w*)\..+)")
 _BACKBONE = re.compile(r"^(?:model\.)?(?:(?:backbone\.|model\.)?embeddings\.|backbone\.)")  # Nemotron's decoder
+_LAYER = re.compile(r"model\.layers\.(\d+)\.")
 _HEAD = re.compile(r"(?:model\.)?(?:language_model\.)?lm_head\.weight")
 _MISPLACED_ENCODER = re.compile(r"^model\.language_model\.(?=visual\.)")  # Qwen3.5's, as transformers 5.5 saved it
 
@@ -74,6 +75,12 @@ def causal_lm_name(name: str) -> str:
     if found := _DECODER.fullmatch(name):
         return f"model.{found[1]}"
     return HEAD if _HEAD.fullmatch(name) else _MISPLACED_ENCODER.sub("model.", name)
+
+
+def layer_of(name: str) -> int | None:
+    """Return the number of the decoder layer that a tensor belongs to, or None if it is outside the layers."""
+    match = _LAYER.match(causal_lm_name(name))
+    return int(match[1]) if match else None
 
 
 def weight_files(folder: Path) -> tuple[str | None, list[str]]:
