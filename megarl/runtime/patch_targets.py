@@ -78,18 +78,13 @@ TARGETS = {
     "DistributedOptimizer._get_main_param_and_optimizer_states": megatron(
         "optimizer.distrib_optimizer",
         "self, model_param",
-        (
-            ("DistributedOptimizer.get_parameter_state_dp_zero", "self._get_main_param_and_optimizer_states("),
-            ("DistributedOptimizer.get_parameter_state_dp_reshardable", "self._get_main_param_and_optimizer_states("),
-        ),
+        (("DistributedOptimizer.get_parameter_state_dp_reshardable", "self._get_main_param_and_optimizer_states("),),
         always=True,
     ),
-    "buffers.numel_unpadded": megatron(
+    "DistributedOptimizer.sharded_param_state_fully_reshardable": megatron(
         "optimizer.distrib_optimizer",
-        uses=(
-            ("DistributedOptimizer.get_parameter_state_dp_zero", "buffers[gbuf_idx].numel_unpadded"),
-            ("DistributedOptimizer.get_parameter_state_dp_zero", "buckets[bucket_idx].numel_unpadded"),
-        ),
+        "self, model_sharded_state_dict, is_loading, metadata",
+        (("DistributedOptimizer.sharded_state_dict", "self.sharded_param_state_fully_reshardable("),),
         always=True,
     ),
     # Megatron: on CPUs.

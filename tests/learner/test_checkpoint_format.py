@@ -44,10 +44,10 @@ def test_more_nodes_make_only_a_per_rank_checkpoint_much_smaller(qwen3_30b):
         for format in (PER_RANK, GATHERED)
     )
     assert per_rank == pytest.approx([14 * 30.5e9 / GIB / nodes for nodes in (2, 4)], rel=0.01)
-    assert min(gathered) > 2 * 341  # the whole state, and its copy
+    assert min(gathered) > 341  # the whole state
 
 
-@pytest.mark.parametrize(("format", "gib", "fix"), [(GATHERED, 512, "use dp_reshardable"), ("auto", 128, "more nodes")])
+@pytest.mark.parametrize(("format", "gib", "fix"), [(GATHERED, 256, "use dp_reshardable"), ("auto", 128, "more nodes")])
 def test_a_checkpoint_that_cannot_fit_is_refused(qwen3_30b, format, gib, fix):
     with pytest.raises(UserError, match=rf"^run.checkpoint_format={format}: .* which has {gib}.0; .*{fix}"):
         choose_format(config_of(format=format, expert_model_parallel_size=8), qwen3_30b, 16, 8, gib * GIB)
@@ -55,7 +55,7 @@ def test_a_checkpoint_that_cannot_fit_is_refused(qwen3_30b, format, gib, fix):
 
 @pytest.mark.full
 @pytest.mark.processes
-@pytest.mark.parametrize("ranks", [2, 4])
+@pytest.mark.parametrize("ranks", [1, 2, 4])
 def test_a_per_rank_checkpoint_takes_at_most_twice_the_ranks_shard(run_ranks, tmp_path, ranks):
     """With -s, prints the figures."""
     shape = {"hidden_size": 768, "intermediate_size": 2048, "num_hidden_layers": 8}
@@ -71,6 +71,7 @@ def test_a_per_rank_checkpoint_takes_at_most_twice_the_ranks_shard(run_ranks, tm
         )
     assert max(found[PER_RANK]["writing"]) <= 2 * shard
     assert max(found[PER_RANK]["reading"] + found[GATHERED]["reading"]) <= 2 * shard
-    assert found[GATHERED]["writing"][0] > ranks * shard
+    assert 0.9 * ranks * shard < found[GATHERED]["writing"][0] < 1.4 * ranks * shard
+    assert max(found[GATHERED]["reading"]) < 0.5 * shard
     for format in (PER_RANK, GATHERED):
         assert sum(found[format]["writing"]) == pytest.approx(found[format]["predicted"], rel=0.25)

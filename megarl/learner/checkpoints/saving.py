@@ -132,10 +132,17 @@ def _complete(save: DeferredSave, outcome: list[WriteResult] | str, group: dist.
         with_retries(finalize, save.folder)
 
 
+def snapshot(tensor: Tensor) -> Tensor:
+    """Mark a tensor as a copy made for one save, which therefore needn't copy it again."""
+    vars(tensor)["is_snapshot"] = True
+    return tensor
+
+
 def _storages(state: dict[str, Any]) -> set[int]:
-    """Return the addresses of a sharded state's tensors."""
+    """Return the addresses of a sharded state's tensors that may change."""
     tensors = (getattr(part, "data", None) for part in nested_values(state))
-    return {tensor.untyped_storage().data_ptr() for tensor in tensors if isinstance(tensor, Tensor)}
+    changing = (tensor for tensor in tensors if isinstance(tensor, Tensor) and not hasattr(tensor, "is_snapshot"))
+    return {tensor.untyped_storage().data_ptr() for tensor in changing}
 
 
 def _failure(error: Exception, folder: Path) -> str:

@@ -15,7 +15,7 @@ from typing import Any
 from megatron.core.dist_checkpointing.dict_utils import nested_values
 from megatron.core.dist_checkpointing.mapping import ShardedObject, is_main_replica
 from megatron.core.dist_checkpointing.strategies.torch import MCoreSavePlanner, mcore_to_pyt_state_dict
-from torch import Tensor
+from torch import Tensor, from_dlpack
 from torch.distributed.checkpoint import FileSystemWriter, SavePlan, WriteItem
 from torch.distributed.checkpoint.metadata import MetadataIndex
 from torch.distributed.checkpoint.storage import WriteResult
@@ -84,9 +84,8 @@ class DeferredSave:
         """Return the data in pageable memory: torch rounds pinned memory up to powers of two, and never frees it."""
         if self._read or not isinstance(data, Tensor):
             return data
-        storage = data.untyped_storage()
-        is_view = storage.nbytes() != data.nbytes  # torch.save would store the whole storage
-        return data.detach().to("cpu", copy=is_view or storage.data_ptr() in self._changing)
+        on_host = data.detach().to("cpu", copy=data.untyped_storage().data_ptr() in self._changing)
+        return from_dlpack(on_host)  # a storage of its own size, over the same memory: torch would clone a view
 
 
 class _PacedSource:
