@@ -142,6 +142,18 @@ def test_a_generated_config_trains_correctly(case, tmp_path, cache):
 
 
 @pytest.mark.full
+@pytest.mark.needs("bwrap")
+@pytest.mark.parametrize("device", ["cpu", "gpu"])
+def test_a_drafter_trains_correctly_on_gpus_and_its_refusal_on_cpus_can_be_followed(device, tmp_path, cache):
+    case = Case.of(boundary="speculation", device=device)
+    variants = {factor: FACTORS[factor][level][0] for factor, level in case.levels.items()}
+    variants["boundary"] = next(each for each in FACTORS["boundary"]["speculation"] if "rollout.sample_drafts" in each)
+    trial = Trial(case, tmp_path / "case", cache, variants, until="oracle")
+    trial.run()
+    assert not trial.unchecked and trial.settings.advised == ({"rollout.drafter": None} if device == "cpu" else {})
+
+
+@pytest.mark.full
 def test_advice_leads_to_an_accepted_config_in_many_more_cases_than_can_train(tmp_path, cache):
     for case in map(random_case, [*range(500), *RARE]):
         trial = Trial(case, tmp_path, cache)

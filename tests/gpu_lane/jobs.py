@@ -12,6 +12,7 @@ import emulated_gpu
 import loaded_from_disk
 import oracle
 import psutil
+import tiny_drafters
 import torch
 from clusters import on_ray, on_two_nodes
 from generated import inputs
@@ -43,6 +44,7 @@ MLA_PREFILL = {"EMULATED_MLA_DECODE_TOKENS": "8"}  # so that the rest of such a 
 IMAGES = "data.images=true data.chat_template=true data.max_prompt_tokens=32"
 DRAFTS, FEW = "rollout.speculative_tokens=2", "schedule.prompts_per_step=2 reward.grade_truncated=true"
 CARRIED = f"{STALE} rollout.weight_update=carry_over rollout.max_response_tokens=12 optim.lr=3e-3"
+DRAFTER = "rollout.drafter=models/"  # and a layout of tiny_drafters; only those of the built-in model are trained
 CUSTOM = """recipe.group_hook=user_code:giving recipe.advantage=user_code:of_scoring
     recipe.token_objective=user_code:of_marks run.callbacks=[user_code:curriculum] run.track_kl=true"""
 EXPANDABLE = {"PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"}
@@ -76,6 +78,22 @@ def resumed_without_transformer_engine_and_with_it(*arguments, variables, **name
         versions = (Path(named["folder"]) / "run/versions.json").read_text()
         assert not done.returncode and ("transformer-engine" in versions) != bool(installed), done.stdout + done.stderr
     return done
+
+
+def resumed_with_another_drafter(*arguments, **named):
+    first = megarl(*arguments, "run.steps=1", **named)
+    assert not first.returncode, first.stdout + first.stderr
+    return megarl(
+        *arguments, f"{DRAFTER}{write_drafter('dspark_deepseek', named['folder'], True)}", "--resume", **named
+    )
+
+
+def write_drafter(name, folder, is_trained):
+    if is_trained:
+        tiny_drafters.trained(name).save(folder / "models" / name, len(tiny_drafters.LAYERS))
+    else:
+        tiny_drafters.write_untrained(name, folder / "models/policy", folder / "models" / name)
+    return name
 
 
 QUICK = {
@@ -163,6 +181,18 @@ FULL = {
     ),
     "qwen2 carried over": Job("qwen2", 1, f"{NO_DYNAMO} {CARRIED} learner.offload=all", launch=killed_and_resumed),
     "qwen2 carried over with n-grams": Job("qwen2", 1, f"{NO_DYNAMO} {CARRIED} {DRAFTS}"),
+    "eagle3 then dspark, carried over": Job(
+        "built-in", 1, f"{NO_DYNAMO} {CARRIED} {FEW} {DRAFTER}eagle3_deepseek", launch=resumed_with_another_drafter
+    ),
+    "dspark episodes": Job(
+        "built-in", 1, f"{DRAFTER}dspark_deepseek environment.name=user_code:two_turns reward.grade_truncated=true"
+    ),
+    "dflash adapters in flight": Job(
+        "built-in", 1, f"{NO_DYNAMO} {STALE} rollout.weight_update=in_flight {FEW} {LORA} {DRAFTER}dflash_deepseek"
+    ),
+    "qwen3_5 dflash": Job(
+        "qwen3_5 few_states", 1, f"{NO_DYNAMO} {FEW} {DRAFTER}dflash_zlab", undecided="dt_bias|A_log"
+    ),
     "qwen2 on sm86": Job("qwen2", 1, f"{NO_DYNAMO} learner.share_prompts=true learner.offload=optimizer", AMPERE),
     "gemma3 on sm86": Job("gemma3_text", 1, f"{NO_DYNAMO} {FEW} learner.optimizer_cpu_offload=true", AMPERE),
     "moonlight on sm86": Job("moonlight published_heads all_experts", 1, f"{NO_DYNAMO} {FEW} {LONG_PROMPTS}", AMPERE),
@@ -190,6 +220,8 @@ JOBS |= {name: JOBS[name]._replace(variables=JOBS[name].variables | FROM_DISK) f
 def faults_of(job, folder, cache, **variables):
     """Run a job in a new folder, and yield a line for each thing that is wrong with it."""
     inputs.write_inputs(folder, {"+policy": tuple(job.model.split())}, cache)
+    for name in re.findall(rf"{DRAFTER}(\w+)", job.settings):
+        write_drafter(name, folder, job.model == "built-in")
     (folder / "node").mkdir()
     variables = emulated_gpu.node(job.gpus, folder / "node") | job.variables | variables
     variables["PYTHONPATH"] += f"{os.pathsep}{TORCHVISION}" * (IMAGES in job.settings)
@@ -224,7 +256,8 @@ def faults_of(job, folder, cache, **variables):
     # The root of the KL is about the change of the log-probs.
     if LORA in job.settings and not last["mismatch/mean"] - rounding < 0.2 * last["policy/kl_k3"] ** 0.5:
         yield f"the engines don't serve the adapters: {last}"
-    if DRAFTS in job.settings and not last.get("engines/acceptance_length", 0) >= (1.2 if "mtp" in job.model else 1):
+    least = 1.2 if re.search("mtp|built-in", job.model) else 1
+    if (DRAFTS in job.settings or DRAFTER in job.settings) and not last.get("engines/acceptance_length", 0) >= least:
         yield f"too few drafts were accepted: {last}"
     samples = (row for file in folder.glob("run/samples/step_*.jsonl") for row in rows_of(file))
     if CARRIED in job.settings and not any(len({*row["weight_versions"]}) > 1 for row in samples):
