@@ -99,3 +99,8 @@ def test_the_page_shows_the_recorded_simulation_of_long_responses_whose_layouts_
     for workload in tail.LONG_WORKLOADS.values():
         config, _, memory = tail.shipped(workload.config, *workload.settings, *tail.CARRIED)
         assert refusal_of(config, memory) is None
+
+
+def test_the_page_shows_the_recorded_simulation_of_drafters(step):
+    results, drafters = FOLDER.parents[1] / "docs/results", importlib.import_module("drafters")
+    assert drafters.table(json.loads((results / "drafters.json").read_text())) in (results / "cluster.md").read_text()
