@@ -60,7 +60,7 @@ def _check_weights(drafter: DraftModel, folder: Path) -> None:
     """vLLM leaves a drafter's missing tensors uninitialised, without an error."""
     from transformers.modeling_utils import load_state_dict
 
-    shapes = {}
+    shapes: dict[str, tuple[int, ...]] = {}
     for file in [*folder.glob("*.safetensors")] or folder.glob("pytorch_model*.bin"):
         try:
             tensors = load_state_dict(file, map_location="meta")

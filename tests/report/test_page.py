@@ -99,6 +99,7 @@ def test_there_are_charts_of_what_was_measured_and_one_line_of_what_never_change
 
 HEALTHY = {"reward/no_answer": 0.1, "response/truncated": 0.01, "groups/mixed": 0.5, "policy/entropy": 0.3}
 HEALTHY |= {"mismatch/mean": 0.01, "eval/avg@8": 0.5, "experts/idle": 0.0, "samples/kept": 41, "tool/sql/calls": 8}
+HEALTHY |= {"engines/acceptance_length": 3, "engines/break_even_length": 2}
 HEALTHY |= dict.fromkeys(("updates/refused", "updates/skipped", "alarms/spikes", "reward/alarm", "engines/restarts"), 0)
 ALARMING = {  # metric -> its last values, and the beginning of what is said
     "alarms/zero_gradient": (1, "Steps that learned nothing: 20"),
@@ -118,6 +119,7 @@ ALARMING = {  # metric -> its last values, and the beginning of what is said
     "mismatch/correction": (0.035, "The mismatch correction keeps only 4%"),
     "samples/rejected": (2007, "98% of the samples are rejected"),
     "reward/part/own.bonus": (0, "The reward term reward/part/own.bonus has never varied"),
+    "engines/break_even_length": (4, "Drafts yield only 75% of the tokens"),
     "experts/idle": (0.5, "50% of the experts"),
     "episode/masked": (0.1, "Steps in which over 1% of the samples were episodes that failed: 20"),
     "tool/sql/errors": (8, "100% of a tool's calls fail (tool/sql/errors)"),
