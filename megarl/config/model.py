@@ -21,7 +21,9 @@ class ModelConfig(Section):
         "built-in: the quick start's model"
     )
     precision: Checkpointed[Precision] = Field(
-        "fp32", description="precision of learner and engines; fp8: in the learner only, the rest is bf16"
+        "fp32",
+        description="precision of learner and engines; fp8: in the learner only, the rest is bf16; if unset, bf16 on "
+        "GPUs that have it",
     )
     reference: Changeable[PathText | None] = Field(
         None, description="KL reference or teacher, with the same tokenizer; null: the initial policy"

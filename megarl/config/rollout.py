@@ -27,7 +27,10 @@ class RolloutConfig(Section):
     """Generation with vLLM."""
 
     engines: Runtime[int] = Field(
-        1, ge=1, description="vLLM engines, assigned to the nodes in turn; auto: as many as the GPUs hold"
+        1,
+        ge=1,
+        description="vLLM engines, assigned to the nodes in turn; auto: as many as the GPUs hold; if unset, as many as "
+        "the run's own GPUs hold, except under Ray",
     )
     placement: Runtime[Literal["colocated", "disaggregated", "ray"]] = Field(
         "colocated",

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import ctypes
 import multiprocessing
 import os
 import resource
+import sys
+from contextlib import suppress
 from pathlib import Path
 
 from megarl.runtime.patches import original
@@ -36,6 +39,20 @@ def usable_gpus() -> int:
     import torch
 
     return torch.cuda.device_count() if torch.cuda.is_available() else 0
+
+
+def gpu_capability() -> tuple[int, ...]:
+    """Return the compute capability of the GPUs that torch can use here; () without any.
+
+    Configs are read before torch is loaded, which takes seconds. Without CUDA's driver, it stays unloaded.
+    """
+    with suppress(ImportError, OSError):  # commands report a broken torch when they load it
+        if "torch" not in sys.modules:
+            ctypes.CDLL("libcuda.so.1")
+        import torch
+
+        return torch.cuda.get_device_capability() if usable_gpus() else ()
+    return ()
 
 
 def unusable_gpus(devices: Path = Path("/dev")) -> int:

@@ -28,6 +28,7 @@ CHAT = (
     "{% for m in messages %}{{ {'system': 'x', 'user': ';', 'assistant': '~'}[m.role] }}{{ m.content }}<eos>"
     "{% endfor %}{% if add_generation_prompt %}~{% if think %}x{% endif %}{% endif %}"
 )
+AS_ON_CPUS = {"model.precision": "fp32", "rollout.engines": 1}  # so that a case means the same on emulated GPUs
 SHORT = 28  # positions: enough for a prompt and 8 tokens
 YARN = {"rope_type": "yarn", "rope_theta": 10000.0, "factor": 4.0, "original_max_position_embeddings": SHORT}
 TRAITS = {
@@ -89,7 +90,7 @@ def sizes(config):
 
 def base_config(cache):
     nested, file = {}, cache / "base.yaml"
-    for key, value in BASE.items():
+    for key, value in (AS_ON_CPUS | BASE).items():
         name, _, inner = key.partition(".")
         nested[name] = nested.get(name, {}) | {inner: value} if inner else value
     if not file.exists():

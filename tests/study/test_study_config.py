@@ -179,3 +179,15 @@ def test_a_changed_config_is_refused_for_a_folder_that_was_begun_and_more_seeds_
     assert len(load_study(file, overrides=["study.seeds=[0, 1, 2, 3]"]).rows) == 12
     load_study(file, overrides=["learner.world_size=2", "rollout.engines=2", "run.checkpoint_every=7"])
     load_study(file, overrides=["study.overrides={grpo: {recipe.clip_high: 0.4}}"])
+
+
+def test_a_study_keeps_the_default_precision_of_the_machine_that_began_it(tmp_path, monkeypatch):
+    file = write_config(tmp_path, text=SCALES)
+    with monkeypatch.context() as on_a_gpu:
+        on_a_gpu.setattr("megarl.config.hardware_defaults.gpu_capability", lambda: (9, 0))
+        row = load_study(file).rows[0]
+    row.folder.mkdir(parents=True)
+    (row.folder / "config.yaml").write_text(dump_config(row.config))
+    assert {row.config.model.precision for row in load_study(file).rows} == {"bf16"}
+    with pytest.raises(UserError, match="model.precision='fp32', but .* was run with 'bf16'"):
+        load_study(file, overrides=["model.precision=fp32"])
