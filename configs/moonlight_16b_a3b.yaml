@@ -26,9 +26,11 @@ optim:
   lr: 1.0e-6
 learner:
   world_size: 8
+  tensor_model_parallel_size: 2
   expert_model_parallel_size: 8
+  expert_tensor_parallel_size: 1
   micro_batch_tokens: 8192
-  recompute: selective
+  recompute: none # without tensor parallelism, use selective
   offload: optimizer
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:

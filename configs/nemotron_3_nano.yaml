@@ -33,9 +33,9 @@ learner:
   offload: optimizer
   fp8_recipe: blockwise # model.precision=fp8 turns it on; for its weight copies, add learner.recompute=full
 rollout:
-  engines: 16
-  tensor_parallel_size: 2
+  engines: 8
+  tensor_parallel_size: 4
   max_response_tokens: 8192
-  gpu_memory_utilization: 0.62
+  gpu_memory_utilization: 0.6
 eval:
   max_response_tokens: 16384 # responses to AIME are longer than those in training

@@ -23,4 +23,4 @@ learner:
 rollout:
   engines: 8
   max_sequences: 512 # an engine's whole share of a step
-  gpu_memory_utilization: 0.4
+  gpu_memory_utilization: 0.65

@@ -1,4 +1,4 @@
-# Qwen3-30B-A3B, one step off-policy, on 4 nodes of 8 GPUs of 80 GB: each has 4 ranks and 2 engines. It follows
+# Qwen3-30B-A3B, one step off-policy, on 4 nodes of 8 GPUs of 80 GB: each has 4 ranks and an engine. It follows
 # NVIDIA-NeMo/RL at 7ea279ab, examples/configs/recipes/llm/performance/grpo-qwen3-30ba3b-4n8g-async-1off.yaml.
 #   NPROC_PER_NODE=4 sbatch --nodes=4 --gpus-per-node=8 launch/slurm.sbatch train qwen3_30b_a3b_async
 run:
@@ -41,8 +41,9 @@ learner:
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   placement: disaggregated
-  engines: 8
-  tensor_parallel_size: 2
+  engines: 4
+  tensor_parallel_size: 4 # one key-value head on each GPU; NeMo-RL has 8 engines of 2
+  max_sequences: 512
   weight_update: in_flight
   max_response_tokens: 16384 # room to think; NeMo-RL's benchmark allows 4,096
 eval:

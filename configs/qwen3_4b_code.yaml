@@ -40,6 +40,7 @@ learner:
   fp8_recipe: blockwise # model.precision=fp8 turns it on
   lora: {rank: 32, alpha: 32}
 rollout:
-  engines: 8
+  engines: 2
+  tensor_parallel_size: 4 # fewer copies of the weights, and a faster tail; change it together with engines
   max_response_tokens: 24576
-  gpu_memory_utilization: 0.7
+  gpu_memory_utilization: 0.8

@@ -26,7 +26,9 @@ learner:
   world_size: 8
   tensor_model_parallel_size: 2
   micro_batch_tokens: 16384
+  offload: optimizer
 rollout:
-  engines: 8
+  engines: 4
+  tensor_parallel_size: 2
   max_response_tokens: 4096
-  gpu_memory_utilization: 0.65
+  gpu_memory_utilization: 0.8

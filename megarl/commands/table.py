@@ -100,6 +100,7 @@ def _plan(options: argparse.Namespace) -> None:
     config = load_config(options.config, options.overrides)
     load_libraries("plan", "searching the layouts")
     from megarl.commands.plan import plan
+    from megarl.planner.memory import gpus_of
     from megarl.run.models import with_models
 
     is_as_shipped = built_in_name(options.config) and not options.overrides and is_hub_id(config.model.path)
@@ -108,7 +109,7 @@ def _plan(options: argparse.Namespace) -> None:
         and config.model.precision != "fp32"
         and not any(w.startswith("--gpus") for w in options.arguments)
     ):
-        options.gpus = config.learner.world_size or options.gpus
+        options.gpus = gpus_of(config, config.learner.world_size or options.gpus)
     plan(options, with_models(config, weights=False))
 
 
@@ -204,6 +205,8 @@ def _eval_arguments(parser: Parser) -> None:
 def _rehearsal_arguments(parser: Parser) -> None:
     _config_arguments(parser)
     parser.add_argument("--keep", action="store_true", help="keep the rehearsal's folder and logs, beside run.dir")
+    parser.add_argument("--tune", action="store_true", help="instead, time the engines with each speed setting")
+    parser.add_argument("--minutes", type=float, default=60, metavar="N", help="limit of --tune; default: %(default)s")
 
 
 def _replay_arguments(parser: Parser) -> None:
@@ -303,7 +306,7 @@ COMMANDS = {
         is_run=True,
     ),
     "plan": Command(
-        "find the parallel layouts that fit a number of GPUs, and estimate their step time; needs no GPU",
+        "find the layouts that fit a number of GPUs, their step time, and the fastest settings; needs no GPU",
         _plan,
         _plan_arguments,
         ("megarl plan qwen3_32b --gpus 64 --gpu h100",),
@@ -312,7 +315,7 @@ COMMANDS = {
         "run two worst-case steps, evaluation, checkpoint and export; show each phase's memory and time",
         _on_ranks,
         _rehearsal_arguments,
-        ("megarl rehearse quickstart", "megarl rehearse my.yaml learner.micro_batch_tokens=8192"),
+        ("megarl rehearse quickstart", "megarl rehearse my.yaml --tune --minutes 30"),
         on_ranks=True,
         is_run=True,
     ),

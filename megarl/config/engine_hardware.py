@@ -11,7 +11,7 @@ FP8_CORES = (8, 9)  # Ada is the first with FP8 tensor cores, and Hopper the fir
 FP8_BLOCKS = (9, 0)
 
 
-def engine_refusal(rollout: RolloutConfig, arch: Architecture, capability: tuple[int, int]) -> str | None:
+def engine_refusal(rollout: RolloutConfig, arch: Architecture, capability: tuple[int, ...]) -> str | None:
     """Return one line, with a setting that works, if engines on such a GPU would fail; None if they run."""
     scheme = rollout.quantization
     gpu = f"this GPU (compute capability {capability[0]}.{capability[1]})"

@@ -1,9 +1,12 @@
 """megarl init MODEL DATA: a config that loads, with the columns that the data has."""
 
 import json
+import re
 import shlex
+import shutil
 
 import pytest
+from published_models import MODELS
 
 from megarl.cli import main
 from megarl.commands.init import write_config
@@ -100,6 +103,16 @@ def test_prompts_with_their_own_instruction_get_no_second_one(qwen2, tmp_path, p
 def test_a_known_set_is_not_looked_into(qwen2, tmp_path):
     assert "its columns are known" in write_config(str(qwen2), "gsm8k", tmp_path / "mine.yaml")
     assert load_config(tmp_path / "mine.yaml", []).data.train == "gsm8k"
+
+
+def test_settings_that_need_a_correction_or_a_measurement_are_only_comments(tiny_model, tmp_path):
+    model = shutil.copytree(tiny_model("qwen3"), tmp_path / "model")
+    (model / "config.json").write_text(json.dumps(MODELS["qwen3_4b"][1]))
+    write_config(str(model), "gsm8k", file := tmp_path / "mine.yaml", 1)
+    config, lines = load_config(file), re.findall(r"^#   (\S+=.*)", file.read_text(), re.MULTILINE)
+    assert config.rollout.gpu_memory_utilization > 0.4 and not config.rollout.speculative_tokens
+    assert not (config.rollout.fp8_setting or config.schedule.max_staleness or config.recipe.corrects_mismatch)
+    assert lines and all(load_config(file, line.split()).rollout.fp8_setting for line in lines)
 
 
 def test_a_config_for_gpus_has_the_planners_layout(qwen2, tmp_path):

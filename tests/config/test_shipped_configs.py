@@ -9,7 +9,7 @@ import pytest
 from chat_templates import TEMPLATES, tokenizer_for
 from config_table import ONE_GPU, PAGE, planned_hours, planned_layout, table
 from published_data import ANSWER, ROWS, push_data_sets
-from published_models import COLOCATED, MODELS, WITH_IMAGES, published_files, shrunk_qwen
+from published_models import MODELS, WITH_IMAGES, published_files, shrunk_qwen
 
 from megarl.cli import main
 from megarl.config import load_config
@@ -18,7 +18,9 @@ from megarl.config.run import RunConfig
 from megarl.config.shipped import CONFIGS
 from megarl.data.loading import load_splits
 from megarl.data.tasks import load_tasks
+from megarl.planner.memory import gpus_of
 from megarl.planner.search import refusal_of
+from megarl.planner.speed_settings import pasted
 from megarl.preflight import check_run
 from megarl.types import UserError
 
@@ -63,12 +65,13 @@ def test_every_gpu_config_is_tested_here_and_saves_by_time():
 
 
 @pytest.mark.slow
-@each([*COLOCATED, *WITH_IMAGES])
+@each(ON_GPUS)
 def test_it_is_planned_for_its_own_gpus_without_overrides(name, hub, capsys):
     push_model(hub, name)
     main(["plan", name, "--json"])
     best = json.loads(capsys.readouterr().out)[0]
-    assert best["settings"]["learner.world_size"] == load_config(name).learner.world_size
+    config, planned = load_config(name), load_config(name, pasted(best["settings"]).split())
+    assert gpus_of(planned, planned.learner.world_size) == gpus_of(config, config.learner.world_size)
 
 
 @pytest.mark.slow

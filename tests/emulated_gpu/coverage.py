@@ -37,7 +37,7 @@ FUNCTIONS = {  # file -> a pattern for the names of its GPU-only functions
     "rehearsal/meter.py": "_in_use",
     "runtime/compile_caches.py": "local_caches",
     "rollout/engines/engine.py": "engine_gpus|ranks_here",
-    "rollout/engines/quantization.py": ".*",
+    "config/quantization.py": ".*",
     "rollout/weight_sync/group.py": "_environment",
     "rollout/weight_sync/inbox.py": "_ipc_handle|_open_ipc_handle|_shareable|_pin|_unpin",
 }

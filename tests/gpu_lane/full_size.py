@@ -32,7 +32,7 @@ from megarl.config import load_config
 from megarl.data.image_processor import image_processor
 from megarl.data.images import ImageStore
 from megarl.models.family import read_hf_config, rotary
-from megarl.planner.sync_time import colocated_plan
+from megarl.planner.sync_time import sync_plan
 from megarl.resharding.layouts import learner_shards, model_boxes
 from megarl.resharding.steps import steps_of
 from megarl.rollout.weight_sync.clock import Clock
@@ -74,6 +74,7 @@ def install():
     import megatron.core.models.gpt.gpt_layer_specs  # noqa: F401
 
     full_size_stand_ins.without_weight_files()
+    full_size_stand_ins.without_rounding_noise()
     full_size_stand_ins.with_fused_swiglu()
     full_size_stand_ins.with_fused_rms_norm()
     full_size_stand_ins.with_fused_gates()
@@ -197,7 +198,7 @@ def _sync(config, learner, counts):
     from emulated_gpu.device import native, state
 
     mesh, before = learner.mesh, native.allocated()
-    steps = steps_of(colocated_plan(config, learner.arch, mesh.world_size), [mesh.rank])[mesh.rank]
+    steps = steps_of(sync_plan(config, learner.arch, mesh.world_size), [mesh.rank])[mesh.rank]
     state.reset()
     inbox = Inbox(max(step.inbox_size for step in steps), mesh.device, [], pinned=False)
     dtypes = dict.fromkeys(model_boxes(learner.arch), torch.bfloat16)

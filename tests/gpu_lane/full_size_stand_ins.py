@@ -2,10 +2,11 @@
 
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import torch
 from emulated_gpu import without_kernel_check
-from emulated_gpu.device import launch
+from emulated_gpu.device import launch, state
 from megatron.core.fusions import fused_bias_swiglu
 from megatron.core.pipeline_parallel.p2p_communication import P2PCommunicator
 from megatron.core.ssm.gated_delta_net import GatedDeltaNet
@@ -17,6 +18,7 @@ from megarl.learner.families import nemotron_h
 from megarl.learner.mesh import Mesh
 from megarl.learner.modules import delta_net, vision_encoder
 from megarl.models.vision import encoder_shapes
+from megarl.ops import rounding
 
 
 def without_weight_files():
@@ -26,6 +28,11 @@ def without_weight_files():
     vision_encoder.encoder_tensors = lambda folder: {
         name: SimpleNamespace(read=partial(torch.empty, shape)) for name, shape in encoder_shapes(folder).items()
     }
+
+
+def without_rounding_noise():
+    """Merging adapters hashes the bits of every weight. These have no values, and it would take minutes."""
+    rounding.round_stochastically = patch.object(state, "integers", False)(rounding.round_stochastically)
 
 
 def _fused(name, inputs, results):

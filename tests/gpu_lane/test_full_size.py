@@ -11,12 +11,13 @@ import pytest
 import work_table
 from full_size import published_config
 from full_size_table import PAGE, PRECISIONS, RECORD, TOTAL, free_gib, planned, precisions_of, table
-from published_models import MODELS
+from published_models import MODELS, shipped
 
 from megarl.algorithms.loss import is_per_token
 from megarl.models.family import architecture, read_hf_config
 from megarl.ops.tuning import TILES
 from megarl.planner.memory import budget, communicators, of_rollout, of_update
+from megarl.planner.search import with_settings
 from megarl.planner.step_time import Lengths, executed_flop
 
 HERE = Path(__file__).parent
@@ -83,7 +84,8 @@ def assert_planned(evaluated, case, layers):
     if not config.recipe.needs_critic:
         length = learner.micro_batch_tokens / -(-learner.micro_batch_tokens // config.max_trained_tokens)
         prompt = config.data.max_prompt_tokens
-        flop = executed_flop(config, arch, Lengths(prompt, length - prompt), update=True)
+        unshared = with_settings(config, learner={"share_prompts": False})  # each counted sample has its own prompt
+        flop = executed_flop(unshared, arch, Lengths(prompt, length - prompt), update=True)
         tokens = counts["micro_batches"] * learner.micro_batch_tokens * learner.data_parallel_size(ranks) / ranks
         responses = round(learner.micro_batch_tokens / length * (length + 1 - prompt))  # the last token is no input
         padded = -responses % TILES["NVIDIA H100"]["forward"][0] / learner.micro_batch_tokens  # the last tile of logits
@@ -115,7 +117,8 @@ def test_the_config_with_images_fits_as_planned(evaluated):
     assert figures in (ROOT / "docs/images.md").read_text()
     assert of.learner + of.activations == close(counts["peak"])
     assert of.resting(config.learner.offload) == close(counts["resting"]) and free_gib(of, counts) >= 8
-    assert of.engine_weights == pytest.approx(2 * 4.44e9 / 2**30, rel=5e-3), "by the model card, with the encoder"
+    whole = shipped("qwen3_vl_4b", "rollout.tensor_parallel_size=1")[2].engine_weights
+    assert whole == pytest.approx(2 * 4.44e9 / 2**30, rel=5e-3), "by the model card, with the encoder"
     assert not [site for site in counts["syncs"] if site.startswith("megarl")]
 
 

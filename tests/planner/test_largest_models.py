@@ -55,7 +55,7 @@ def test_offloading_and_cpu_adam_take_time():
     (kept, _), (offloaded, of) = seconds("learner.offload=none"), seconds("learner.offload=all")
     assert offloaded["offload"] - kept["offload"] == pytest.approx(2 * (of.moments + of.weights) * GIB / 25e9)
     assert seconds("learner.optimizer_cpu_offload=true")[0]["update"] > kept["update"] > kept["offload"] > 0
-    assert seconds("schedule.max_staleness=1", "recipe.old_policy=rollout")[0]["offload"] == 0
+    assert seconds("schedule.max_staleness=1", "recipe.old_policy=rollout", "learner.offload=none")[0]["offload"] == 0
 
 
 def test_routes_count_in_host_memory_and_in_the_journal():

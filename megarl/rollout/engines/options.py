@@ -10,6 +10,7 @@ import torch
 
 from megarl.config import Config
 from megarl.config.engine_hardware import engine_refusal
+from megarl.config.quantization import quantization_options
 from megarl.config.rollout import used_temperature
 from megarl.config.vllm_arguments import OF_PIXELS, check_known
 from megarl.models.decode_context import decode_context_size
@@ -22,7 +23,6 @@ from megarl.rollout.engines.adapters import serves_expert_adapters
 from megarl.rollout.engines.engine import has_gpus
 from megarl.rollout.engines.latent_attention import latent_options
 from megarl.rollout.engines.logprobs import listed_tokens
-from megarl.rollout.engines.quantization import quantization_options
 from megarl.rollout.engines.speculation import speculation_options
 from megarl.rollout.weight_sync.transfer import WORKER_EXTENSION
 from megarl.runtime.files import read_json

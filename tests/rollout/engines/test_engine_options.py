@@ -11,6 +11,7 @@ import torch
 
 from megarl.config import parse_config
 from megarl.config.overrides import apply_overrides
+from megarl.config.quantization import ROUTERS, quantization_options
 from megarl.config.shipped import BUILT_IN_MODEL
 from megarl.config.vllm_arguments import OWNED, WITHOUT_DRAFT_MODEL, check_not_owned, engine_arguments
 from megarl.models.family import architecture, read_hf_config
@@ -22,7 +23,6 @@ from megarl.rollout.engines.engine import engine_environment, local_caches
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.options import engine_options
 from megarl.rollout.engines.pool import RolloutPool
-from megarl.rollout.engines.quantization import ROUTERS, quantization_options
 from megarl.rollout.engines.vllm_engine import routed_experts_of
 from megarl.rollout.sampler import evaluation_sampling, training_sampling
 from megarl.types import UserError
@@ -203,6 +203,7 @@ def test_a_multi_node_engine_takes_its_share_of_each_node_and_is_not_kept_to_loo
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: (9, 0))
     variables = engine_environment(config_of("rollout.tensor_parallel_size=8", "rollout.nodes_per_engine=2"), 1)
     assert variables["CUDA_VISIBLE_DEVICES"] == "4,5,6,7" and "lo" not in variables.values()
 

@@ -65,7 +65,9 @@ LARGEST_WORKLOADS = {
 }
 LONG_WORKLOADS = {
     "30b_long": Workload("qwen3_30b_a3b", 9000, (*LONG, "rollout.engines=32", "rollout.gpu_memory_utilization=0.68")),
-    "32b_long": Workload("qwen3_32b", 9000, (*LONG, "rollout.engines=32")),
+    "32b_long": Workload(
+        "qwen3_32b", 9000, (*LONG, "rollout.engines=32", "rollout.gpu_memory_utilization=0.52", "learner.offload=none")
+    ),
     "235b_long": Workload(
         "qwen3_235b_a22b", 9000, (*LONG, "learner.context_parallel_size=4", "rollout.gpu_memory_utilization=0.7")
     ),
