@@ -74,10 +74,10 @@ class RolloutPool:
         self._to_verify: Receivers = {}  # the engines whose weights the next `verify` checks
         self._started = self.background.start(self.supervisor.start())
 
-    def wait_ready(self) -> None:
-        """Block until every engine has started. Raises RolloutError if an engine fails to start."""
+    def wait_ready(self, seconds: float | None = None) -> None:
+        """Block until every engine has started. Raises RolloutError if one fails, and TimeoutError after `seconds`."""
         with phase("start"):
-            self._started.result()
+            self._started.result(seconds)
 
     def update_weights(self, tensors: Tensors, version: int, only_stale: bool = False) -> None:
         """Replace the weights of all engines, or only of stale ones, with Hugging Face tensors that this process holds.
