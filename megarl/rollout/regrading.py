@@ -16,7 +16,15 @@ from megarl.rewards.unscored import score_unscored
 from megarl.rollout.grading import plain_transcript
 from megarl.rollout.task import grades_only_answered, reward_pool
 from megarl.sample_endings import ENVIRONMENT_FAILURES, TEST_OUTPUT, ending_from
-from megarl.samples.table import StoredGroup, StoredSample, as_group, prompt_of, scored_as_a_whole, with_verdicts
+from megarl.samples.table import (
+    StoredGroup,
+    StoredSample,
+    as_group,
+    prompt_of,
+    scored_as_a_whole,
+    stored_answer,
+    with_verdicts,
+)
 from megarl.types import Prompt, RewardStatus
 
 GROUPS_AT_ONCE = 256
@@ -106,7 +114,7 @@ def _submit_sample(pool: RewardPool, group: Group, index: int, row: StoredSample
 
 
 def _with_verdict(row: StoredSample, prompt: Prompt, graded: Future[Verdict] | None) -> StoredSample:
-    row = replace(row, answer=prompt.answer, task=prompt.task or None, vote=None)
+    row = replace(row, answer=stored_answer(prompt.answer), task=prompt.task or None, vote=None)
     if graded is None:
         return row
     verdict = graded.result()

@@ -17,6 +17,7 @@ from megarl.types import Prompt, RewardStatus, Sample, SampleGroup
 
 Json = dict[str, Any]
 _ALWAYS_WRITTEN = ("step", "extracted", "reward")  # the other columns are left out where they are null or false
+_LONGEST_ANSWER, _KEPT_OF_LONGER = 65_536, 1000  # characters
 
 
 class StoredSample(Struct, kw_only=True, gc=False):
@@ -80,6 +81,13 @@ def stored_samples(groups: Iterable[SampleGroup], kind: str, step: int | None) -
     return rows
 
 
+def stored_answer(answer: str) -> str:
+    """Return a ground truth as each sample repeats it: only the start of a very long one, such as a row's tests."""
+    if len(answer) <= _LONGEST_ANSWER:
+        return answer
+    return f"{answer[:_KEPT_OF_LONGER]}\n[{len(answer) - _KEPT_OF_LONGER} characters left out]"
+
+
 def _stored(prompt: Prompt, sample: Sample, kind: str, step: int | None) -> StoredSample:
     episode = sample.episode or {}
     tested = {TEST_OUTPUT: episode[TEST_OUTPUT]} if TEST_OUTPUT in episode else {}
@@ -98,7 +106,7 @@ def _stored(prompt: Prompt, sample: Sample, kind: str, step: int | None) -> Stor
         sampled_from=sample.problem,
         off_policy=sample.off_policy,
         response=sample.text,
-        answer=prompt.answer,
+        answer=stored_answer(prompt.answer),
         finish_reason=sample.finish_reason,
         tokens=len(sample.response_ids),
         weight_versions=[int(sample.weight_versions[i]) for i in (0, -1)],
