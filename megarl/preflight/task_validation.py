@@ -27,6 +27,7 @@ from megarl.runtime.terminal import harmful, note, warn
 from megarl.types import Prompt, RewardStatus, UserError
 
 HARBOR_SAMPLE = 4  # tasks of each source; each takes two containers
+_NOT_FOUND = (": command not found", ": not found")  # as bash and sh report a missing program
 _MOST_FAULTY_TESTS = {"train": 1 / 3, "eval": 1 / 20}  # share of the rows
 # Returns the verdict, by place, on an empty attempt at each prompt, or with True on each solution that exists.
 Attempts = Callable[[dict[int, Prompt], bool], dict[int, Verdict]]
@@ -135,7 +136,7 @@ def _try_in_containers(config: Config, prompts: dict[int, Prompt], runs_solution
     results = run_job(config.environment, "environment.verifiers", "attempts", job, **container_slots())
     verdicts = {}
     for place, (score, output) in zip(places, results, strict=True):
-        missing = [line for line in output.splitlines() if line.endswith(": command not found")]
+        missing = [line for line in output.splitlines() if line.endswith(_NOT_FOUND)]
         reason = " ".join((missing[0] if missing else output).split())[-300:] or "the tests print nothing"
         is_broken = place not in solved and (score is None or bool(missing) and not score)
         verdicts[place] = Verdict(RewardStatus.ERROR if is_broken else RewardStatus.SCORED, None, reason, score)

@@ -170,7 +170,7 @@ def test_doctor_names_faulty_tasks_with_their_error(site):
     site.add_task("a_sound", tests="set -e; grep -x 2 count.txt; echo 1 > /logs/verifier/reward.txt")
     site.add_task("b_lacks_diff", tests=lacking)
     site.add_task("c_always_passes", tests="echo 1 > /logs/verifier/reward.txt")
-    shutil.rmtree(site.add_task("d_lacks_diff_and_solution", tests=lacking) / "solution")
+    shutil.rmtree(site.add_task("d_lacks_diff_and_solution", tests=f"sh -c '{lacking}'") / "solution")
     config = config_in(site.folder, site.environment(), train="verifiers")
     finding = doctor._validation(config, load_tasks(config, "train"), None)["tasks"]
     counts, *listed = finding.message.splitlines()
@@ -178,7 +178,7 @@ def test_doctor_names_faulty_tasks_with_their_error(site):
     assert [line.partition(": ")[2] for line in listed] == [
         "task b_lacks_diff: its solution fails: /tests/test.sh: line 1: diff: command not found",
         "task c_always_passes: a program that does nothing passes",
-        "task d_lacks_diff_and_solution: /tests/test.sh: line 1: diff: command not found",
+        "task d_lacks_diff_and_solution: sh: 1: diff: not found",
     ]
     assert 'schedule.skip_prompts=["verifiers:1", "verifiers:2", "verifiers:3"]' in finding.fix
     site.assert_clean()
