@@ -20,7 +20,7 @@ from megarl.rollout.multi_turn import parser_worker
 from megarl.rollout.multi_turn.parser_messages import Parsed, ParseTurn, Setup
 from megarl.rollout.multi_turn.parsing import HARMONY, QUICK_SECONDS, cpu_budget, parse_harmony
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/support"))
+sys.path[0] = str(Path(__file__).resolve().parents[2] / "tests/support")  # our kernels.py would hide that package
 from chat_templates import TEMPLATES, tokenizer_for  # noqa: E402
 
 SCHEMA = {"type": "object", "properties": {"text": {"type": "string"}}}
