@@ -17,16 +17,19 @@ pytestmark = [pytest.mark.processes, pytest.mark.full]
 
 
 @pytest.mark.parametrize(
-    ("name", "gpus", "effect", "model", "expected"),
+    ("name", "gpus", "tokens", "effect", "model", "expected"),
     [
-        ("qwen3_4b", 2, "corrected", "qwen3 wide wide_heads", "rollout.kv_cache_dtype=fp8"),
-        ("justrl_1_5b", 2, "corrected", "qwen2 wide", "rollout.weight_update=carry_over"),
-        ("qwen3_5_4b", 1, "none", "qwen3_5 few_states mtp", "rollout.speculative_tokens=4"),
+        ("qwen3_4b", 2, 8192, "corrected", "qwen3 wide wide_heads", "rollout.kv_cache_dtype=fp8"),
+        ("justrl_1_5b", 2, 1000, "corrected", "qwen2 wide", "rollout.weight_update=carry_over"),
+        ("qwen3_5_4b", 1, 14000, "none", "qwen3_5 few_states mtp", "rollout.speculative_tokens=4"),
     ],
 )
-def test_a_printed_line_trains_as_the_oracle_does(emulated, tmp_path, capsys, name, gpus, effect, model, expected):
+def test_a_printed_line_trains_as_the_oracle_does(
+    emulated, tmp_path, capsys, name, gpus, tokens, effect, model, expected
+):
     (tmp_path / "config.json").write_text(json.dumps(MODELS[name][1]))
-    main(["plan", name, f"model.path={tmp_path}", "--gpus", str(gpus), "--gpu", "h200", "--json"])
+    flags = f"--gpus {gpus} --gpu h200 --response-tokens {tokens} --json"
+    main(["plan", name, f"model.path={tmp_path}", *flags.split()])
     lines = {line["effect"]: pasted(line["overrides"]) for line in json.loads(capsys.readouterr().out)[0]["faster"]}
     print(lines[effect])
     assert expected in lines[effect]
