@@ -6,27 +6,39 @@ import hashlib
 import json
 import os
 import pickle
+import shutil
 import tempfile
 import weakref
 from array import array
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, fields
+from itertools import pairwise
 from json.encoder import encode_basestring_ascii
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, NamedTuple, overload
+from typing import IO, Any, NamedTuple, TypeVar, overload
 
 import numpy as np
 
 from megarl.data.conversations import Turn
+from megarl.models.storage.restricted_pickle import restricted_loads
 from megarl.runtime.files import writing
+from megarl.runtime.terminal import report, reporting
 from megarl.types import Image, Prompt
 
 BLOCK = 1024  # rows written at a time, and read at a time when iterating over all
 BLOCK_BYTES = 1 << 25  # a block ends earlier if its rows take this much
 Told = list[str]  # what makes a problem: its source, id, text, answer and, if it has any, columns
+T = TypeVar("T")
+STORABLE = {  # all that rows and derived results may be made of, in a file that someone else may have written
+    *("builtins.range", "collections.Counter", "array.array", "array._array_reconstructor", "decimal.Decimal"),
+    *(f"datetime.{name}" for name in ("date", "time", "datetime", "timedelta", "timezone")),
+    *(f"megarl.data.columns.{name}" for name in ("ArrowRow", "TextRow", "LongFloat")),
+    *("megarl.data.problems.Problem", "megarl.data.problems.Unusable", "megarl.data.held_out.Copy"),
+    *("megarl.runtime.terminal.Finding", "megarl.runtime.log.Severity"),
+}
 _CANONICAL = json.JSONEncoder(sort_keys=True, default=str).encode
 
 
@@ -96,7 +108,9 @@ class Problems(Sequence[Problem]):
         self.faults: dict[str, str] = {}  # id -> what the validation of tasks has found wrong with its tests
         self.firsts: dict[str, int] = {}  # source -> the index of its first problem
         self.previews: dict[str, str] = {}  # source -> its first prompt and ground truth, once the checks have passed
-        self.derived: dict[Hashable, Any] = {}  # results of passes over all problems, so that ranks don't repeat them
+        self.derived: dict[Hashable, Any] = {}  # results of passes over all problems, which ranks and restarts reuse
+        self.untrained_tokens: dict[str, list[int]] = {}  # of a model's folder; a restart derives them again
+        self.is_restored = False
         digests: dict[str, Digest] = defaultdict(Digest)
         self._tasks: dict[str, range] = {}
         waiting: list[bytes] = []
@@ -144,7 +158,8 @@ class Problems(Sequence[Problem]):
     def of_task(self, task: str) -> Problems:
         """Return a view of a task's problems."""
         rows, view = self._tasks.get(task, range(0)), object.__new__(Problems)
-        vars(view).update(vars(self), _ends=self._ends[rows.start : rows.stop + 1], derived={})
+        vars(view).update(vars(self), _ends=self._ends[rows.start : rows.stop + 1])
+        view.derived = self.derived.setdefault(("task", task), {})
         view.firsts = {source: index - rows.start for source, index in self.firsts.items() if index in rows}
         view._hold(os.dup(self._file))
         return view
@@ -157,6 +172,43 @@ class Problems(Sequence[Problem]):
             yield range(start, stop)
             start = stop
 
+    def remembered(self, key: Hashable, check: Callable[[], T]) -> T:
+        """Return the result of a check that depends only on these problems and on `key`, and report its findings."""
+        if key in self.derived:
+            for finding in self.derived[key][1]:
+                report(finding)
+        else:
+            with reporting() as findings:
+                self.derived[key] = check(), findings
+        return self.derived[key][0]
+
+    @property
+    def nbytes(self) -> int:
+        return self._ends[-1] - self._ends[0]
+
+    def stored_state(self, unusable: int) -> dict[str, Any]:
+        """Return all but the rows and what each start finds out anew. The loader has dropped `unusable` rows."""
+        anew: dict[str, Any] = {"skipped": set(), "faults": {}, "previews": {}, "untrained_tokens": {}, "_file": None}
+        return vars(self) | anew | {"unusable": self.unusable[:unusable]}
+
+    def store_rows(self, file: IO[bytes]) -> None:
+        """Write the rows. Raises RefusedPickle if one has a value that isn't STORABLE."""
+        for block in self.blocks():
+            records = self._records(block.start, block.stop)
+            for record in records:
+                restricted_loads(record, STORABLE)
+            file.write(b"".join(records))
+
+    @classmethod
+    def restored(cls, state: dict[str, Any], rows: IO[bytes]) -> Problems:
+        """Undo `stored_state` and `store_rows`."""
+        problems = object.__new__(cls)
+        vars(problems).update(state, is_restored=True)
+        with tempfile.TemporaryFile() as file:
+            shutil.copyfileobj(rows, file, 1 << 20)
+            problems._hold(os.dup(file.fileno()))
+        return problems
+
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_file": f"/proc/{os.getpid()}/fd/{self._file}"}
 
@@ -168,11 +220,14 @@ class Problems(Sequence[Problem]):
         self._file = file
         weakref.finalize(self, os.close, file)
 
-    def _read(self, start: int, stop: int) -> Iterator[Problem]:
+    def _records(self, start: int, stop: int) -> list[bytes]:
         ends = self._ends[start : max(stop, start) + 1]
-        block = memoryview(os.pread(self._file, ends[-1] - ends[0], ends[0]))
-        for i in range(len(ends) - 1):
-            yield Problem(*pickle.loads(block[ends[i] - ends[0] : ends[i + 1] - ends[0]]))
+        block = os.pread(self._file, ends[-1] - ends[0], ends[0])
+        return [block[begin - ends[0] : end - ends[0]] for begin, end in pairwise(ends)]
+
+    def _read(self, start: int, stop: int) -> Iterator[Problem]:
+        for record in self._records(start, stop):
+            yield Problem(*(restricted_loads(record, STORABLE) if self.is_restored else pickle.loads(record)))
 
 
 def digests(problems: Iterable[Problem | Prompt]) -> dict[str, str]:

@@ -9,9 +9,9 @@ from megarl.config import Config
 from megarl.config.contradictions import length_contradictions
 from megarl.data.demonstrations import Demonstrations
 from megarl.data.prompts import checked_prompts
-from megarl.data.tasks import load_tasks
 from megarl.data.tokenizer import policy_tokenizer
 from megarl.models.storage.find_checkpoint import find_checkpoint, step_of
+from megarl.run.data_check import load_checked
 from megarl.run.prompt_settings import with_chat_template
 from megarl.run.resume import begun_origins, held_by
 from megarl.run.stages import ORIGIN
@@ -43,7 +43,7 @@ def counted_epochs(config: Config, command: str) -> Config:
 
 def _prompts(config: Config, command: str) -> int:
     tokenizer = policy_tokenizer(config.model)
-    splits = load_tasks(config, command, begun_origins(config))
+    splits = load_checked(config, command, begun_origins(config))
     config, problems = with_chat_template(config, splits), splits["train"]
     if command == "sft":
         return len(Demonstrations(config, tokenizer, problems).prompts.prompts)

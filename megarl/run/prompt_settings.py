@@ -33,7 +33,7 @@ def with_prompt_settings(config: Config, problems: Splits, command: str = "train
         return config
     config = with_chat_template(with_recorded_settings(config), problems)
     if config.lora_tokens is None and "train" in problems and any(Path(config.model.path).glob("*.safetensors")):
-        known, of_model = problems["train"].derived, ("untrained tokens", config.model.path)
+        known, of_model = problems["train"].untrained_tokens, config.model.path
         if of_model not in known:
             known[of_model] = untrained_tokens(config)
         config = config.with_prompt_settings(None, None, known[of_model])

@@ -1,0 +1,196 @@
+"""A restart reuses the data check in the run's folder, unless that is stale or damaged."""
+
+import json
+import os
+import pickle
+import shutil
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from megarl.config import load_config
+from megarl.config.shipped import BUILT_IN_MODEL
+from megarl.data import prompt_checks, prompts
+from megarl.data.demonstrations import Demonstrations
+from megarl.data.origins import commit_key, source_key
+from megarl.data.tokenizer import policy_tokenizer
+from megarl.preflight import check_run
+from megarl.run import data_check
+from megarl.run.resume import run_folder
+from megarl.runtime.log import forget_messages
+from megarl.runtime.terminal import findings_of
+
+KEPT = Path("run", data_check.FILE)
+ROWS = [{"question": f"{number}+1=", "answer": str(number + 1)} for number in range(100)]
+ONE_RANK = ["learner.world_size=1", "learner.tensor_model_parallel_size=1"]
+
+
+def write(name, rows):
+    Path(name).write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+@pytest.fixture
+def passes(tmp_path, monkeypatch):
+    """The names of the passes over all rows that the last `start` has made."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(data_check, "LEAST_BYTES", 0)
+    shutil.copytree(BUILT_IN_MODEL, "model")
+    Path("rows").mkdir()
+    write("rows/a.jsonl", [{"question": "1+1=", "answer": "#N/A"}, {"question": "1+" * 200, "answer": "1"}, *ROWS])
+    write("held.jsonl", [ROWS[7], {"question": "5+5=", "answer": "10"}])
+    made = []
+    for module, name in ((data_check, "load_tasks"), (prompts, "_fitting"), (prompt_checks, "sample_rows")):
+
+        def counted(*arguments, name=name, function=getattr(module, name)):  # noqa: B008, B009
+            made.append(name)
+            return function(*arguments)
+
+        monkeypatch.setattr(module, name, counted)
+    return made
+
+
+def config_of(*overrides):
+    keys = ["run.dir=run", "model.path=model", "data.train=rows", "data.eval=held.jsonl", *ONE_RANK]
+    return load_config("quickstart", [*keys, "schedule.prompts_per_step=4", "schedule.minibatch_prompts=4", *overrides])
+
+
+def start(passes, *overrides, command="train"):
+    """Return the problems of a start, as rank 0 gets them from its launcher, and all that it has found."""
+    config, checked = config_of(*overrides), []
+    passes.clear()
+    forget_messages()
+    findings = findings_of(lambda: checked.append(check_run(config, command, resume=True)))
+    problems = pickle.loads(pickle.dumps(checked[0]))
+    with run_folder(config, command, True, problems):
+        rows = {split: ([*of], of.unusable, of.skipped, of.digests, of.previews) for split, of in problems.items()}
+    return problems, (rows, findings)
+
+
+TASKS = ["tasks={one: {data: {train: rows}}, two: {data: {train: rows, prompt_template: '0+{problem}'}}}"]
+
+
+@pytest.mark.parametrize("overrides", [[], TASKS, ["run.steps=null", "run.epochs=1"]], ids=["plain", "tasks", "epochs"])
+def test_a_restart_reads_no_row_and_finds_what_the_first_start_did(passes, overrides):
+    first, found = start(passes, *overrides)
+    assert {*passes} == {"load_tasks", "_fitting", "sample_rows"} and first["train"].unusable and found[1]
+    os.utime("rows/a.jsonl")  # as after a copy
+    again, found_again = start(passes, *overrides)
+    assert passes == [] and found_again == found
+    config = config_of(*overrides)
+    steps = [
+        prompts.checked_prompts(config, "train", policy_tokenizer(config.model), of["train"]).at_step(3, 4, 0)
+        for of in (first, again)
+    ]
+    assert [(one.id, [*one.token_ids]) for one in steps[0]] == [(one.id, [*one.token_ids]) for one in steps[1]]
+
+
+def test_a_restart_of_sft_lists_the_rows_that_its_template_rejects(passes):
+    template = "{% for m in messages %}{{ raise_exception('no') if m.content == '3+1=' }}{{ m.content }}{% endfor %}"
+    Path("model/chat_template.jinja").write_text(template)
+    overrides = "data.chat_template=true", "data.eval=null"
+    first, found = start(passes, *overrides, command="sft")
+    again, found_again = start(passes, *overrides, command="sft")
+    assert passes == [] and found_again == found and again["train"].skipped == {"a.jsonl:6"}
+    config = config_of(*overrides)
+    tokenizer = policy_tokenizer(config.model)
+    assert len({str(Demonstrations(config, tokenizer, of["train"])) for of in (first, again)}) == 1
+
+
+def edit_in_place(name, old, new):
+    """Change a file, but neither its size nor its time."""
+    status = os.stat(name)
+    Path(name).write_text(Path(name).read_text().replace(old, new))
+    os.utime(name, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+CHANGES = {
+    "a row": lambda patch: edit_in_place("rows/a.jsonl", '"50+1="', '"49+2="'),
+    "an evaluation row": lambda patch: edit_in_place("held.jsonl", '"5+5="', '"9+1="'),
+    "a new file": lambda patch: write("rows/b.jsonl", [{"question": "2+2=", "answer": "4"}]),
+    "the tokenizer": lambda patch: edit_in_place("model/tokenizer.json", '"version"', ' "version"'),
+    "a setting": lambda patch: ["data.decontaminate=false"],
+    "the reward": lambda patch: ["reward.lenient=false" if config_of().reward.lenient else "reward.lenient=true"],
+    "run.accept": lambda patch: ["run.accept=[dropped_prompts]"],
+    "megarl's version": lambda patch: patch.setattr(data_check, "package_versions", lambda names: {"other": "1"}),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_stale_check_is_replaced(passes, monkeypatch, change):
+    start(passes)
+    overrides = CHANGES[change](monkeypatch) or []
+    _, found = start(passes, *overrides)
+    assert "load_tasks" in passes
+    assert start(passes, *overrides)[1] == found and passes == []
+
+
+@pytest.mark.parametrize("member", ["state", "train", "eval", "the end"])
+def test_a_damaged_check_is_replaced(passes, member):
+    _, (rows, _) = start(passes)
+    content = bytearray(KEPT.read_bytes())
+    if member == "the end":
+        del content[-100:]
+    else:
+        with zipfile.ZipFile(KEPT) as archive:
+            stored = archive.read(member)
+        content[content.index(stored) + len(stored) // 2] ^= 1
+    KEPT.write_bytes(content)
+    _, (rows_again, findings) = start(passes)
+    assert "load_tasks" in passes and rows_again == rows and "the data is checked again" in findings[0].message
+    start(passes)
+    assert passes == []
+
+
+def test_a_check_may_hold_only_data(passes):
+    start(passes)
+    with zipfile.ZipFile(KEPT) as archive:
+        key = archive.read(data_check.KEY)
+    with zipfile.ZipFile(KEPT, "w") as archive:
+        archive.writestr(data_check.KEY, key)
+        archive.writestr("state", pickle.dumps(print))
+    assert "could run code" in start(passes)[1][1][0].message and "load_tasks" in passes
+
+
+def test_rows_with_a_value_that_a_restart_would_refuse_are_not_kept(passes):
+    problems = check_run(config_of(), "train", resume=True)
+    odd = data_check.Problems(problem.replaced(row={"path": Path()}) for problem in problems["train"])
+    odd.derived = problems["train"].derived
+    Path("run").mkdir()
+    data_check.keep_checked(Path("run"), {**problems, "train": odd})
+    assert os.listdir("run") == []
+
+
+def test_a_file_that_changes_while_it_is_read_is_not_kept(passes, monkeypatch):
+    load = data_check.load_tasks
+    monkeypatch.setattr(data_check, "load_tasks", lambda *given: (load(*given), write("rows/a.jsonl", ROWS))[0])
+    start(passes)
+    assert not KEPT.exists()
+
+
+def test_a_check_leaves_the_disk_to_checkpoints(passes, monkeypatch):
+    monkeypatch.setattr(data_check, "MOST_SHARE", 1e-15)
+    start(passes)
+    assert not KEPT.exists()
+
+
+def test_a_hub_data_set_is_reused_only_at_the_commit_that_the_run_began_with(passes, monkeypatch):
+    def from_hub(*given):
+        splits = load(*given)
+        splits["train"].origins |= {commit_key("a/b"): "1" * 40, source_key("a/b"): "1" * 40}
+        return splits
+
+    load = data_check.load_tasks
+    monkeypatch.setattr(data_check, "load_tasks", from_hub)
+    start(passes)
+    for commit, is_reused in ((None, False), ("2" * 40, False), ("1" * 40, True)):
+        passes.clear()
+        data_check.load_checked(config_of(), "train", commit and {commit_key("a/b"): commit})
+        assert passes == ([] if is_reused else ["load_tasks"])
+
+
+def test_a_file_of_the_user_stays(passes):
+    Path("run").mkdir()
+    KEPT.write_text("mine")
+    start(passes)
+    assert KEPT.read_text() == "mine"
