@@ -20,22 +20,26 @@ import unicodedata
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import lru_cache
 from itertools import chain
 
 NGRAM = 13
 SHARE = 0.3  # false hits like AIME's phrase cover 13 to 25% of their problem, true hits in GSM8K 37 to 76%
 INSTRUCTION = 5  # words at least: a shorter sentence may be part of many problems
 OFTEN, FEWEST = 0.01, 3  # an instruction is in at least this share of the texts, and in this many
-_IGNORED = re.compile(r"((?<=[0-9])[\s$]+(?=[0-9]))|[\s$]+")  # group 1 becomes a space: 1 1/2 isn't 11/2
+_BETWEEN_DIGITS = re.compile(r"[0-9](?=[\s$]+[0-9])")  # before the only space that counts: 1 1/2 isn't 11/2
 _POWERS = {ord(power): f"^{digit}" for digit, power in enumerate("⁰¹²³⁴⁵⁶⁷⁸⁹")}
 _WORD = re.compile(r"\w+")
+_SEPARATORS = "".join(char if _WORD.match(char) else " " for char in map(chr, range(128)))
 _OF_ANSWERS = re.compile(r"boxed|####|answer|step|reason|think", re.IGNORECASE)
 _SENTENCE_END = re.compile(r"(?<=[.?!:])\s+|\s*\n\s*")
+Run = tuple[str, ...]  # of consecutive words
 
 
 def canonical(text: str) -> str:
     """Return a form of the text that is equal for all texts that are the same."""
-    return _IGNORED.sub(lambda found: " " if found[1] else "", plain(text))
+    marked = _BETWEEN_DIGITS.sub(lambda digit: digit[0] + "S", plain(text))  # which has no capitals of its own
+    return "".join(marked.replace("$", "").split()).replace("S", " ")
 
 
 def plain(text: str) -> str:
@@ -45,6 +49,7 @@ def plain(text: str) -> str:
     return unicodedata.normalize("NFKC", text.translate(_POWERS)).casefold()
 
 
+@lru_cache(maxsize=4)  # a row's checks ask for the same few texts
 def digest(text: str) -> bytes:
     """Return 16 bytes that are equal for all texts that are the same."""
     return hashlib.blake2b(canonical(text).encode(), digest_size=16).digest()
@@ -75,6 +80,7 @@ def _without(text: str, known: set[str]) -> str:
     return " ".join(sentence for sentence in _sentences(text) if sentence not in known) or text
 
 
+@lru_cache(maxsize=2)
 def _sentences(text: str) -> list[str]:
     return _SENTENCE_END.split(text.strip())
 
@@ -99,7 +105,7 @@ class EvaluationProblems:
         self._same: dict[bytes, str] = {}  # digest of a problem's text -> its id
         self._asked: dict[bytes, str] = {}  # text without instructions -> id
         self._answered: dict[bytes, str] = {}  # text without the instructions on how to answer -> id
-        self._runs: dict[str, tuple[tuple[str, int], ...]] = {}  # run of words -> problems with it, at which word
+        self._runs: dict[Run, tuple[tuple[str, int], ...]] = {}  # run of words -> problems with it, at which word
         self._words: dict[str, int] = {}
 
     def __bool__(self) -> bool:
@@ -125,14 +131,15 @@ class EvaluationProblems:
         if problem := same or self._answered.get(answered):
             return Match(problem, "same text")
         common: dict[str, set[int]] = {}  # problem -> its words that the text has too
-        first: dict[str, str] = {}
-        for run in dict.fromkeys(self._runs_of(asked)):
-            for problem, place in self._runs.get(run, ()):
+        first: dict[str, Run] = {}
+        for run in filter(self._runs.__contains__, self._runs_of(asked)):
+            for problem, place in self._runs[run]:
                 common.setdefault(problem, set()).update(range(place, place + self.ngram))
                 first.setdefault(problem, run)
         enough = (problem for problem, words in common.items() if len(words) >= SHARE * self._words[problem])
-        return next((Match(problem, first[problem]) for problem in enough), None)
+        return next((Match(problem, " ".join(first[problem])) for problem in enough), None)
 
-    def _runs_of(self, text: str) -> list[str]:
-        words = _WORD.findall(plain(text))
-        return [" ".join(words[i : i + self.ngram]) for i in range(len(words) - self.ngram + 1)]
+    def _runs_of(self, text: str) -> list[Run]:
+        text = plain(text)
+        words = text.translate(_SEPARATORS).split() if text.isascii() else _WORD.findall(text)  # the first is faster
+        return [*zip(*(words[i:] for i in range(self.ngram)), strict=False)] if len(words) >= self.ngram else []

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from copy import copy
 from decimal import Decimal
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,18 @@ from megarl.config import DataConfig, RewardConfig
 from megarl.config.environment import EnvironmentConfig
 from megarl.data.answerable import CONTEXTS, Answerable
 from megarl.data.benchmarks import Layout, ProblemSet, UnusableRow, as_written
-from megarl.data.columns import LongFloat, Row, answer_text, folded, has, lost_backslash, scalar_of, typed, value_of
+from megarl.data.columns import (
+    LongFloat,
+    Row,
+    TextRow,
+    answer_text,
+    folded,
+    has,
+    lost_backslash,
+    scalar_of,
+    typed,
+    value_of,
+)
 from megarl.data.conversations import decoded, messages_of
 from megarl.data.images import RowImages, unread_column, with_value
 from megarl.data.loading import single_backslash
@@ -66,6 +78,13 @@ class RowReader:
         self._data, self._environment = data or DataConfig(train=rows.name), environment or EnvironmentConfig()
         self._templated = named_columns(self._data)
         self._overrides = overrides_of(self._data, problem_set.layouts)
+        self._own_keys = [
+            column
+            for key, column in (("prompt_key", self._data.prompt_key), ("answer_key", self._data.answer_key))
+            if column and key not in self._overrides
+        ]  # the config's columns of problem and answer, unless the run gets overrides for them
+        self._wanted = lru_cache(maxsize=256)(self._find_wanted)
+        self._shows_rows = self._environment.may_score and self._environment.name != "calculator"
         self._checkers: dict[Layout, Answerable] = {}
         self._pictures = RowImages(self._keyed(problem_set.layouts[0])) if self._data.images else None
 
@@ -100,11 +119,12 @@ class RowReader:
         if self._reward is None:
             names |= {name: "" for name in problem.row if folded(name) in CONTEXTS}
         names |= {name: "" for name in problem.row if folded(name) in FURTHER_PARTS and problem.row[name]}  # for sft
+        if not (names or problem.turns or problem.tools or problem.images or self._shows_rows):
+            return []
         others = [turn for turn in problem.turns if turn["role"] != "user"]
         texts = [*fields_of(names, problem.id, problem.row).values(), *(turn["content"] for turn in others)]
         calls = [turn["tool_calls"] for turn in others if turn.get("tool_calls")]
-        is_shown = self._environment.may_score and self._environment.name != "calculator"
-        for value in filter(None, (calls, problem.tools, problem.images, is_shown and problem.row)):
+        for value in filter(None, (calls, problem.tools, problem.images, self._shows_rows and problem.row)):
             texts.append(hashlib.sha256(json.dumps(value, sort_keys=True, default=str).encode()).hexdigest())
         return [text for text in texts if text.strip() and text != problem.text]
 
@@ -114,8 +134,10 @@ class RowReader:
         columns = option_columns(tuple(row), (data.prompt_key, data.answer_key or ""))
         if data.options_key and has(row, data.options_key):
             columns = OptionColumns((data.options_key,))
+        if not columns:
+            return []
         answer = answer_text(value_of(row, data.answer_key)) if data.answer_key and has(row, data.answer_key) else ""
-        return sorted(columns.read(row, "", answer or problem.answer)[0]) if columns else []
+        return sorted(columns.read(row, "", answer or problem.answer)[0])
 
     def _keyed(self, layout: Layout) -> DataConfig:
         return self._data.model_copy(update={"prompt_key": layout.problem[0], "answer_key": layout.answer})
@@ -142,27 +164,26 @@ class RowReader:
 
     def _further(self, row: Row, layout: Layout) -> dict[str, Any]:
         """Return the columns that the reward, the templates or the config name, whole if they name a part."""
-        data, reward = self._data, self._reward
-        named = [*(name.removesuffix(LETTERED) for name in self._templated), *data.columns, "data_source"]
-        named += [data.options_key or "", data.image_key or "", *(key for key in self._own_keys() if "." in key)]
-        if options := option_columns(tuple(row), (layout.problem[0], layout.answer or "")):
-            named += [*options.names, options.correct or ""]
-        if "code" in terms(reward.name) if reward else TESTS.intersection(row):
-            named += [*TESTS, *COLUMNS, *STARTERS, reward and reward.code.tests_key or ""]
-        parts = [name for name in row if folded(name) in (*CONTEXTS, *FURTHER_PARTS)]
-        named += [name for name in parts if name not in layout.columns and row[name]]
-        wanted = {folded(part) for name in named for part in (name, name.partition(".")[0])}
+        wanted, parts = self._wanted(tuple(row), layout)
+        wanted = wanted.union(folded(name) for name in parts if row[name]) if parts else wanted
         unseen = None if self._pictures else unread_column(row)
         return {name: row[name] for name in row if (self._keeps_all or folded(name) in wanted) and name != unseen}
 
-    def _own_keys(self) -> list[str]:
-        """Return the config's columns of problem and answer, unless the run gets overrides for them."""
-        keys = {"prompt_key": self._data.prompt_key, "answer_key": self._data.answer_key}
-        return [column for key, column in keys.items() if column and key not in self._overrides]
+    def _find_wanted(self, names: tuple[str, ...], layout: Layout) -> tuple[set[str], list[str]]:
+        """Return the folded names to keep of a row with these columns, and the columns to keep if they are filled."""
+        data, reward = self._data, self._reward
+        named = [*(name.removesuffix(LETTERED) for name in self._templated), *data.columns, "data_source"]
+        named += [data.options_key or "", data.image_key or "", *(key for key in self._own_keys if "." in key)]
+        if options := option_columns(names, (layout.problem[0], layout.answer or "")):
+            named += [*options.names, options.correct or ""]
+        if "code" in terms(reward.name) if reward else TESTS.intersection(names):
+            named += [*TESTS, *COLUMNS, *STARTERS, reward and reward.code.tests_key or ""]
+        parts = [name for name in names if folded(name) in (*CONTEXTS, *FURTHER_PARTS) and name not in layout.columns]
+        return {folded(part) for name in named for part in (name, name.partition(".")[0])}, parts
 
     def _with_problem(self, columns: Row, row: Row, problem: Problem, layout: Layout) -> Row:
         """Add the config's own columns, and `question` and `answer` where a run needs no other value of that name."""
-        for column in self._own_keys():
+        for column in self._own_keys:
             columns = _with_column(columns, column, _stored(row, column))
         is_text = not problem.turns or problem.turns == ({"role": "user", "content": problem.text},)
         plain: Row = {"question": problem.turns or problem.text}
@@ -199,9 +220,12 @@ class RowReader:
 
 def _stored(row: Row, column: str) -> Any:
     """Return the value that JSONL needs to give the same messages, text and, if it can, type as this column."""
+    cell = value_of(row, column)
+    if isinstance(cell, str) and cell[:1].isalnum() and not isinstance(row, TextRow):  # the usual case: a plain text
+        return cell
     if messages_of(messages := decoded(as_written(row, column))):
         return messages
-    cell, value = value_of(row, column), value_of(typed(row), column)
+    value = value_of(typed(row), column)
     return cell if isinstance(cell, str) and answer_text(value) != cell else value
 
 
