@@ -20,6 +20,7 @@ from megarl.config.quantization import check_shapes
 from megarl.models.architecture import Architecture
 from megarl.models.decode_context import check_decode_context, decode_context_size
 from megarl.models.drafter import drafter_of, most_drafts
+from megarl.models.mtp import uses_head
 from megarl.planner.drafts import USUAL_DRAFTS
 from megarl.planner.search import with_settings
 from megarl.recipes.validation import mismatch_correction
@@ -52,6 +53,10 @@ class Run:
     def decode_contexts(self, **rollout: Any) -> int:
         return decode_context_size(with_settings(self.config, rollout=rollout), self.arch, bool(self.capability))
 
+    def has_head_beside_drafter(self) -> bool:
+        own = {"speculative_tokens": USUAL_DRAFTS, "drafter": None}
+        return bool(self.config.rollout.drafter) and uses_head(with_settings(self.config, rollout=own))
+
     def can_quantize(self, by_block: bool) -> bool:
         """Scales per block are the more exact, but need Hopper, and vLLM can't give them to gpt-oss."""
         has_blocks = self.capability >= FP8_BLOCKS and not self.arch.sinks
@@ -75,6 +80,7 @@ class SpeedSetting:
 _DCP = "rollout.decode_context_parallel_size"
 _CARRIED = {"rollout.placement": "colocated", "rollout.weight_update": "carry_over", "schedule.partial_rollouts": None}
 _SEPARATE = {"rollout.placement": "disaggregated", "rollout.weight_update": "in_flight", "learner.offload": "none"}
+_OWN_DRAFTS = {"rollout.speculative_tokens": USUAL_DRAFTS, "rollout.drafter": None}
 _STALE = {"schedule.max_staleness": 1}
 # fmt: off
 SPEED_SETTINGS = [
@@ -93,6 +99,7 @@ SPEED_SETTINGS = [
                  lambda run: run.has_more_responses(1024)),
     SpeedSetting("drafts", Effect.NONE, {"rollout.speculative_tokens": USUAL_DRAFTS},
                  lambda run: run.capability and not most_drafts(run.config)),
+    SpeedSetting("the MTP head's drafts", Effect.NONE, _OWN_DRAFTS, Run.has_head_beside_drafter),
     SpeedSetting("FP8 weights", Effect.CORRECTED, {"rollout.quantization": "fp8_per_block"},
                  lambda run: run.can_quantize(by_block=True)),
     SpeedSetting("FP8 weights", Effect.CORRECTED, {"rollout.quantization": "fp8_per_channel"},

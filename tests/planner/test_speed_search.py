@@ -66,6 +66,9 @@ def test_drafts_are_proposed_from_a_head_or_a_measurement_and_taken_back_if_they
     assert planned("qwen3_4b", drafter, "--acceptance", 1)["none"]["overrides"]["rollout.drafter"] is None
     with pytest.raises(SystemExit):  # it is for another model
         planned("justrl_1_5b", drafter)
+    drafter = f"rollout.drafter={write_config(tmp_path / 'beside_head', like_deepseeks('qwen3_5_4b'))}"
+    instead = planned("qwen3_5_4b", drafter, "--acceptance", 2)["none"]["overrides"]  # the head drafts for less
+    assert instead["rollout.drafter"] is None and instead[drafts] == 4
 
 
 @pytest.mark.parametrize("recipe", RECIPES)
