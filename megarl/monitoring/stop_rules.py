@@ -102,6 +102,6 @@ class StopRules:
         config, recipe = self._config, self._config.recipe
         is_applied = metrics["updates/count"] > metrics.get("updates/refused", 0)
         has_teacher = config.model.reference or any(task.teacher for task in config.trained_tasks.values())
-        has_teacher = has_teacher or (recipe.teacher_prompt and recipe.kl_coef)
+        has_teacher = has_teacher or bool(recipe.teacher_prompt and recipe.kl_coef)
         needs_no_advantage = recipe.needs_critic or recipe.token_objective or has_teacher or not recipe.reward_coef
         return bool(is_applied and metrics.get("optim/grad_norm_max") and (has_advantage or needs_no_advantage))

@@ -76,9 +76,9 @@ class SpeedSearch:
             if proposal.speed_up >= WORTHWHILE * best.speed_up:
                 best = proposals[Effect.CORRECTED] = proposal
         for setting in self._of(Effect.OBJECTIVE):
-            proposal = self.proposal((*best.settings, setting))
-            if proposal and proposal.speed_up >= WORTHWHILE * best.speed_up:
-                best = proposals[Effect.OBJECTIVE] = proposal
+            further = self.proposal((*best.settings, setting))
+            if further and further.speed_up >= WORTHWHILE * best.speed_up:
+                best = proposals[Effect.OBJECTIVE] = further
         return proposals
 
     def corrected_sets(self) -> Iterator[tuple[SpeedSetting, ...]]:
