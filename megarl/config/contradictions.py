@@ -213,7 +213,7 @@ def _renewed(config: Sections) -> Iterator[str]:
         return
     if config.recipe.objective == "dpo":
         yield f"schedule.reference_every={every}: DPO compares with the policy that begins each step; use 0"
-    elif not config.recipe.needs_reference:
+    elif not config.recipe.needs_reference and not config.recipe.teacher_prompt:  # a custom function may read it
         yield (
             f"schedule.reference_every={every} updates the reference model, but recipe {config.recipe.name} has "
             "no KL to it; use "
