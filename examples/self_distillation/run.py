@@ -32,6 +32,7 @@ PROMPTS = {
 ARMS, SEEDS = ("grpo", "opsd", "sft"), (0, 1, 2)
 PARTS = ["pilot", "untrained", *(f"{arm}_{seed}" for seed in SEEDS for arm in ARMS)]
 COUNTS = SIZES | {"test": 120}
+KEPT_METRICS = ("step", "reward/pass_rate", "groups/all_wrong", "policy/kl_k1", "optim/loss", "time/step")
 LEAST_ALL_WRONG, LEAST_GAIN = 0.5, 0.2
 Responses = dict[str, list[list[str | None]]]  # prompt -> the responses to each problem; None if one was truncated
 
@@ -101,7 +102,8 @@ def run_part(part: str) -> dict[str, Any]:
         "sft": ["sft", "data.answer_key=target"],
     }[arm]
     megarl(command, *overrides, f"run.dir={folder}", f"run.seed={seed}", "--resume")
-    steps = [json.loads(line) for line in (folder / "metrics.jsonl").read_text(encoding="utf-8").splitlines()]
+    rows = map(json.loads, (folder / "metrics.jsonl").read_text(encoding="utf-8").splitlines())
+    steps = [{name: row[name] for name in KEPT_METRICS if name in row} for row in rows]
     return {"responses": evaluate(RUNS / f"{part}_test", "test", ["plain"], f"model.path={folder}/hf"), "steps": steps}
 
 
