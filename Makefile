@@ -15,7 +15,7 @@ PYTEST := $(VENV)/bin/python -m pytest -n $(WORKERS) --dist loadfile --no-loadsc
 UV     := $(VENV)/bin/uv -q --no-python-downloads
 TORCH  := $(shell grep '^torch==' requirements-cpu.lock)
 
-.PHONY: help env env-current test-current programs trl libraries containers s3-server quickstart test test-ci test-fast test-full test-faults test-gpu-emulated pairs soak case lint lock base-model study study-base study-chains study-confirmation study-regime bench docs clean
+.PHONY: help env env-current test-current programs trl libraries containers s3-server quickstart test test-ci test-fast test-full test-faults test-gpu-emulated pairs soak case lint lock base-model study study-base study-chains study-confirmation study-regime bench bench-commands bench-step docs clean
 help:
 	@echo "make quickstart   set up, then train the built-in model on the built-in task (TP=2, CPU)"
 	@echo "make test-fast    set up, then run the tests that are quick and start no processes"
@@ -40,7 +40,9 @@ help:
 	@echo "make study-chains test the paper's claims, five seeds each; only what has no stored result is run (CPU, five hours in all)"
 	@echo "make study-confirmation  test the paper's central claim on new seeds and problems, likewise (CPU, two hours)"
 	@echo "make study-regime test when that claim holds, with hard prompts and on SmolLM2, likewise (CPU, 18 hours)"
-	@echo "make bench        time GRPO steps against TRL's on equal work (idle CPU, about an hour for each precision)"
+	@echo "make bench        run both of these benchmarks:"
+	@echo "make bench-commands time the commands beside the libraries beneath them (idle CPU)"
+	@echo "make bench-step   time GRPO steps against TRL's on equal work (idle CPU, about an hour for each precision)"
 	@echo "make base-model   rebuild the built-in model"
 	@echo "make docs         build the documentation in build/docs, and write its reference pages from the code"
 
@@ -226,7 +228,12 @@ study-regime: env
 	@$(VENV)/bin/python examples/regime/train.py $(ARGS)
 	@$(VENV)/bin/python -m examples.regime.report runs/regime/gain.png $(ARGS)
 
-bench: env trl
+bench: bench-commands bench-step
+
+bench-commands: env
+	@OMP_NUM_THREADS=1 $(VENV)/bin/python tools/bench/commands.py --out build/commands.json $(COMMANDS)
+
+bench-step: env trl
 	@$(VENV)/bin/python tools/bench/step.py --trl-env $(VENV)/trl --workloads quickstart,135m,long_prompts,episodes \
 		--precisions auto --out build/bench.json $(ARGS)
 
