@@ -111,7 +111,7 @@ $(VENV)/te-library/.ready: requirements-gpu.lock | env
 	@touch $@
 $(CURRENT)/te-library/.ready: tests/requirements/current-emulated.lock $(CURRENT)/.ready
 	@$(VENV)/$(INSTALL) --upgrade --target $(@D) $$(sed -n 's/^transformer-engine==/transformer-engine-cu13==/p' $<) \
-		$$(grep -o 'nvidia-cublas==[0-9.]*' megarl/runtime/known_defects.py)
+		$$(grep -o 'nvidia-cublas==[0-9.]*' megarl/runtime/libraries/known_defects.py)
 	@touch $@
 
 # System programs that tests start, as PROGRAM:DEBIAN_PACKAGE.

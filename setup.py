@@ -8,7 +8,7 @@ from setuptools.command.build_py import build_py
 from setuptools.command.sdist import sdist
 
 sys.path.insert(0, str(Path(__file__).parent))
-from megarl.runtime.versions import COMMIT, recorded_versions  # noqa: E402  needs only the standard library
+from megarl.runtime.libraries.versions import COMMIT, recorded_versions  # noqa: E402  needs only the standard library
 
 
 def _stamp(tree: str) -> None:

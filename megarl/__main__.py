@@ -5,7 +5,7 @@ import sys
 
 from megarl.runtime.fork.startup import restart_to_fork
 from megarl.runtime.imports import importing
-from megarl.runtime.versions import version_line
+from megarl.runtime.libraries.versions import version_line
 
 
 def _use_utf8() -> None:

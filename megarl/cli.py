@@ -31,9 +31,9 @@ from megarl.runtime.distributed.rank import (
     report_error,
 )
 from megarl.runtime.files import is_storage_failure, refusal
-from megarl.runtime.guarded_folders import storage_policy
+from megarl.runtime.libraries.versions import version_line
 from megarl.runtime.signals import signals_like_sigterm
-from megarl.runtime.versions import version_line
+from megarl.runtime.storage.guarded_folders import storage_policy
 from megarl.types import GuardError, UserError
 
 

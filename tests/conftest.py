@@ -37,7 +37,7 @@ os.environ["NO_VCS_VERSION"] = "1"  # or Megatron asks git for one as it is firs
 
 @pytest.fixture(autouse=True)
 def no_earlier_messages():
-    from megarl.runtime.log import forget_messages
+    from megarl.runtime.messages.log import forget_messages
 
     forget_messages()
 

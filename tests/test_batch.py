@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from megarl.batch import PER_SEQUENCE_FIELDS, Batch, Credit, build_demonstration_batch
-from megarl.data.batches.samples import SelectedSamples
+from megarl.batches.samples import SelectedSamples
 from megarl.types import Prompt, Sample, SampleGroup
 
 ANNOTATIONS = ("old_logprobs", "ref_logprobs", "values", "returns", "correction", "held", "inputs", "routes")

@@ -15,7 +15,7 @@ from megarl.cli import COMMANDS, _parse, main
 from megarl.config import dump_config, load_config
 from megarl.config.overrides import apply_overrides
 from megarl.config.shipped import CONFIGS
-from megarl.preflight import check_run
+from megarl.loop.preflight import check_run
 from megarl.runtime.files import locked
 from megarl.types import UserError
 
@@ -303,7 +303,7 @@ def test_only_the_config_is_required(command, capsys):
 def test_a_precision_that_gains_nothing_on_this_cpu_is_warned_of(
     project, monkeypatch, capsys, precision, has_products, warns
 ):
-    monkeypatch.setattr("megarl.preflight.machine.has_bf16_products", lambda: has_products)
+    monkeypatch.setattr("megarl.loop.preflight.machine.has_bf16_products", lambda: has_products)
     check_run(load_config(project / "config.yaml", [f"model.precision={precision}"]), "train", resume=False)
     assert ("this CPU has no native bf16 matmul" in capsys.readouterr().err) == (
         warns and not torch.cuda.is_available()

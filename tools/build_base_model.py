@@ -17,7 +17,7 @@ from pathlib import Path
 import torch
 from transformers import GenerationConfig, Qwen2Config, Qwen2ForCausalLM
 
-from megarl.data import arithmetic
+from megarl.data.generators import arithmetic
 
 ROWS = 32_000
 LEVELS = (1, 1, 1, 2, 2, 3, 4)  # mostly small numbers: the digit sums learned there carry over

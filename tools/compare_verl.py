@@ -5,7 +5,8 @@
 PACKAGE is the folder `verl` of the pinned release, from its wheel or a checkout; it needn't be installed. EXAMPLES is
 the folder `examples` of a checkout. Bash evaluates each script with an empty PATH and prints its overrides, so no
 program starts. verl's side takes its defaults from its own config, and nothing from the translation. The exit status
-is 1 if a difference exceeds 1e-5, or a default or key of megarl/migration/verl_keys.py disagrees with verl's config.
+is 1 if a difference exceeds 1e-5, or a default or key of megarl/commands/migration/verl_keys.py disagrees with
+verl's config.
 """
 
 from __future__ import annotations
@@ -34,10 +35,10 @@ from torch import Tensor
 from megarl.algorithms import credit, gae, loss, value_loss, whiten
 from megarl.algorithms.loss import sequence_weights
 from megarl.algorithms.mismatch import accepted
+from megarl.commands.migration.reading import read
+from megarl.commands.migration.translation import translate
+from megarl.commands.migration.verl_keys import ACTOR, CORRECTION, DEFAULTS, VERSION
 from megarl.config import Config, parse_config, yaml12
-from megarl.migration.reading import read
-from megarl.migration.translation import translate
-from megarl.migration.verl_keys import ACTOR, CORRECTION, DEFAULTS, VERSION
 
 TOLERANCE = 1e-5
 PROMPTS, GROUP, TOKENS = 16, 8, 48

@@ -31,7 +31,7 @@ from gpu.report import Report  # noqa: E402
 
 from megarl.runtime.cgroups import cores  # noqa: E402
 from megarl.runtime.distributed.rank import LAUNCHER_VARIABLES  # noqa: E402
-from megarl.runtime.versions import package_versions  # noqa: E402
+from megarl.runtime.libraries.versions import package_versions  # noqa: E402
 from megarl.types import UserError  # noqa: E402
 
 CODE = ("megarl", "tools")  # folders whose code decides the numbers

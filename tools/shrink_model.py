@@ -20,7 +20,7 @@ from typing import Any
 from megarl.models.family import FAMILIES, config_corrections, read_hf_config
 from megarl.models.storage.hugging_face import copy_model_files
 from megarl.models.wrappers import wrapper_of
-from megarl.runtime.outputs import new_folder
+from megarl.runtime.storage.outputs import new_folder
 from megarl.types import UserError
 
 HEAD = 32  # the smallest head size that vLLM serves on a CPU

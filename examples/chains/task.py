@@ -25,7 +25,7 @@ from itertools import cycle
 from pathlib import Path
 
 from megarl.config.shipped import BUILT_IN_MODEL
-from megarl.data import arithmetic
+from megarl.data.generators import arithmetic
 
 SHORTEST, LONGEST = 2, 10  # operations
 SIZES = {"train": 12_288, "validation": 512, "test": 1024, "confirmation": 4096, "regime": 1024}

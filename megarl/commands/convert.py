@@ -10,14 +10,14 @@ import torch
 
 from megarl.commands.help import HelpFormatter
 from megarl.config import LearnerConfig
-from megarl.data.tiktoken_model import convert_tokenizer
+from megarl.data.chat.tiktoken_model import convert_tokenizer
 from megarl.learner.conversion.convert import PRECISIONS, certificate_of, convert
 from megarl.learner.mesh import Mesh
 from megarl.models.storage.dequantize import dequantize
 from megarl.models.storage.hub import download, is_hub_id
 from megarl.runtime.files import NotWritten, path
-from megarl.runtime.outputs import check_new_folder
 from megarl.runtime.processes import python_command, python_path
+from megarl.runtime.storage.outputs import check_new_folder
 from megarl.types import UserError
 
 EXAMPLES = """\

@@ -23,15 +23,15 @@ from rich.text import Text
 
 from megarl.commands.doctor_parts import finding_of, listed_versions, parts
 from megarl.runtime.cgroups import cores, memory_limit
-from megarl.runtime.console import PlainConsole
-from megarl.runtime.libraries import check_libraries, untested
-from megarl.runtime.log import ADVICE, Severity
+from megarl.runtime.libraries.patch_targets import TARGETS
+from megarl.runtime.libraries.patches import change_of, folder_of
+from megarl.runtime.libraries.supported import check_libraries, untested
+from megarl.runtime.libraries.versions import LIBRARIES, described, installation, package_versions, satisfies
 from megarl.runtime.machine import OPEN_FILES, check_shared_memory
 from megarl.runtime.memory import GIB
-from megarl.runtime.patch_targets import TARGETS
-from megarl.runtime.patches import change_of, folder_of
-from megarl.runtime.terminal import Finding, findings_of, printable
-from megarl.runtime.versions import LIBRARIES, described, installation, package_versions, satisfies
+from megarl.runtime.messages.console import PlainConsole
+from megarl.runtime.messages.log import ADVICE, Severity
+from megarl.runtime.messages.terminal import Finding, findings_of, printable
 from megarl.types import UserError
 
 if TYPE_CHECKING:
@@ -194,7 +194,7 @@ MACHINE: dict[str, Callable[[], Finding]] = {
 
 def check_config(config: Config, weights: bool = True, validated: int | None = None) -> dict[str, Finding]:
     """Report what `megarl train` would refuse or warn about, a prompt of each source, and faulty tasks."""
-    from megarl.preflight import check_run
+    from megarl.loop.preflight import check_run
     from megarl.run.data_record import previews_in
     from megarl.run.resume import held_by
 
@@ -220,7 +220,7 @@ def check_config(config: Config, weights: bool = True, validated: int | None = N
 
 
 def _validation(config: Config, problems: Splits, count: int | None) -> dict[str, Finding]:
-    from megarl.preflight.task_validation import validate_tasks
+    from megarl.loop.preflight.task_validation import validate_tasks
 
     lines = [] if count == 0 else [*validate_tasks(config, problems, count)]
     skipped = config.schedule.skip_prompts

@@ -17,12 +17,12 @@ from tempfile import TemporaryDirectory
 import psutil
 
 from megarl.runtime.distributed.rdma import is_selected, nccl_plugin, pinnable_bytes, verbs_devices
-from megarl.runtime.known_defects import DEFECTS, defects_here
-from megarl.runtime.log import ADVICE, Severity
+from megarl.runtime.libraries.known_defects import DEFECTS, defects_here
+from megarl.runtime.libraries.versions import package_versions
 from megarl.runtime.machine import has_bf16_products
 from megarl.runtime.memory import GIB
-from megarl.runtime.terminal import Finding
-from megarl.runtime.versions import package_versions
+from megarl.runtime.messages.log import ADVICE, Severity
+from megarl.runtime.messages.terminal import Finding
 from megarl.types import UserError
 
 DRIVER = Path("/proc/driver/nvidia")

@@ -19,13 +19,13 @@ from rich.table import Table
 
 from megarl.commands.help import HelpFormatter
 from megarl.config import Config, load_config
+from megarl.loop.preflight.machine import libraries_of
 from megarl.models.storage.find_checkpoint import latest_checkpoint
-from megarl.preflight.machine import libraries_of
 from megarl.run.metrics_file import read_metrics
-from megarl.runtime.console import PlainConsole
 from megarl.runtime.files import path
-from megarl.runtime.libraries import check_libraries
+from megarl.runtime.libraries.supported import check_libraries
 from megarl.runtime.machine import usable_gpus
+from megarl.runtime.messages.console import PlainConsole
 from megarl.runtime.phases import VARIABLE
 from megarl.runtime.processes import python_command, python_path
 from megarl.samples.reader import read_samples, run_files

@@ -9,19 +9,19 @@ from itertools import chain
 from pathlib import Path
 
 from megarl.config import Config
-from megarl.data.stored_responses import DataRows
+from megarl.data.sft.stored_responses import DataRows
 from megarl.data.tasks import load_tasks
+from megarl.loop.preflight import check_reward
+from megarl.loop.preflight.services import check_secrets
 from megarl.monitoring.eval_results import Summary
-from megarl.preflight import check_reward
-from megarl.preflight.services import check_secrets
 from megarl.rollout.regrading import Regrader
 from megarl.run.privacy import config_record, keep_private
 from megarl.run.resume import recorded_config
-from megarl.runtime.console import PlainConsole
-from megarl.runtime.outputs import new_folder
-from megarl.runtime.records import CONFIG
-from megarl.runtime.terminal import obeys_accept, printable, shortened
-from megarl.runtime.versions import recorded_versions
+from megarl.runtime.libraries.versions import recorded_versions
+from megarl.runtime.messages.console import PlainConsole
+from megarl.runtime.messages.terminal import obeys_accept, printable, shortened
+from megarl.runtime.storage.outputs import new_folder
+from megarl.runtime.storage.records import CONFIG
 from megarl.samples.reader import PROBLEMS, SampleFile, read_samples, selected_files
 from megarl.samples.table import StoredGroup, StoredSample, as_line, as_values, by_prompt
 from megarl.types import UserError

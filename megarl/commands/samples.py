@@ -13,8 +13,8 @@ from pathlib import Path
 from megarl.commands.help import HelpFormatter
 from megarl.commands.selection import add_selection
 from megarl.runtime.files import path, writing
-from megarl.runtime.outputs import publish, scratch
-from megarl.runtime.terminal import printable
+from megarl.runtime.messages.terminal import printable
+from megarl.runtime.storage.outputs import publish, scratch
 from megarl.samples import KINDS
 from megarl.samples.export import write_jsonl, write_parquet
 from megarl.samples.reader import SampleFile, read_samples, selected_files
@@ -108,7 +108,10 @@ def _check_not_held_out(evaluation: Path) -> None:
 
 def _write_best(rows: Iterator[StoredSample], folder: Path, count: int, partial: Path, out: Path) -> str:
     """Write demonstrations, and return their number with the command that trains on them."""
-    from megarl.data.stored_responses import best_responses, demonstrations  # the data's readers take time to import
+    from megarl.data.sft.stored_responses import (  # the data's readers take time to import
+        best_responses,
+        demonstrations,
+    )
     from megarl.run.resume import recorded_config
 
     config, best = recorded_config(folder), best_responses(rows, count)

@@ -58,7 +58,7 @@ def _on_ranks(options: argparse.Namespace) -> None:
 
 def _replay(options: argparse.Namespace) -> None:
     load_libraries("replay", "reading the run", is_run=True)
-    from megarl.commands.replay import replay
+    from megarl.commands.replay.command import replay
 
     replay(options)
 
@@ -75,8 +75,8 @@ def _eval(options: argparse.Namespace) -> None:
     load_libraries("eval", "checking the model and the data", is_run=True)
     with importing():
         from megarl.commands.prefork import prefork
-        from megarl.preflight.machine import libraries_of
-        from megarl.runtime.libraries import check_libraries
+        from megarl.loop.preflight.machine import libraries_of
+        from megarl.runtime.libraries.supported import check_libraries
 
     check_libraries(*libraries_of(config, "eval"))
     prefork(config, "eval")
@@ -174,7 +174,7 @@ def _doctor(options: argparse.Namespace) -> None:
 
 
 def _status(options: argparse.Namespace) -> None:
-    from megarl.report.status import show_status
+    from megarl.commands.report.status import show_status
 
     show_status(options.run, options.json)
 
@@ -364,7 +364,7 @@ COMMANDS = {
     ),
     "prepare-data": Command(
         "deduplicate, decontaminate and split training data",
-        "megarl.commands.prepare_data",
+        "megarl.commands.prepare_data.command",
         activity="reading the data",
     ),
     "convert": Command(
@@ -387,6 +387,6 @@ COMMANDS = {
         "megarl.commands.samples",
     ),
     "report": Command(
-        "write an HTML page of runs: results, alarms, curves, settings, samples", "megarl.commands.report"
+        "write an HTML page of runs: results, alarms, curves, settings, samples", "megarl.commands.report.command"
     ),
 }

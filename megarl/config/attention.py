@@ -16,7 +16,7 @@ import torch
 from megarl.config.learner import LearnerConfig
 from megarl.models.architecture import Architecture
 from megarl.ops import implementation
-from megarl.runtime.versions import LIBRARIES, package_versions, satisfies
+from megarl.runtime.libraries.versions import LIBRARIES, package_versions, satisfies
 from megarl.types import UserError
 
 OWN_BACKENDS = ("varlen", "masked")  # the values of learner.attention_backend that choose megarl's own layers

@@ -5,7 +5,7 @@ from __future__ import annotations
 from megarl.config.rollout import RolloutConfig
 from megarl.models.architecture import Architecture
 from megarl.models.families.deepseek_v3 import DeepseekV3
-from megarl.runtime.versions import LIBRARIES, package_versions, satisfies
+from megarl.runtime.libraries.versions import LIBRARIES, package_versions, satisfies
 
 FP8_CORES = (8, 9)  # Ada is the first with FP8 tensor cores, and Hopper the first with GEMMs for scales per block
 FP8_BLOCKS = (9, 0)

@@ -11,8 +11,8 @@ from pydantic import Field, JsonValue, field_validator, model_validator
 from megarl.config.section import Changeable, PathText, Runtime, Section
 from megarl.environments.verifiers.loading import module_of
 from megarl.plugins.loader import ENVIRONMENT, FUNCTION, terms
-from megarl.services.policy import WAIT_MINUTES
 from megarl.types import UserError
+from megarl.workers.services.policy import WAIT_MINUTES
 
 ENVIRONMENTS = {"calculator": "megarl.environments.calculator:play"}
 

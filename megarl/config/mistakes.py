@@ -10,7 +10,7 @@ from typing import Any, TypeVar, get_args
 from pydantic import BaseModel, ValidationError
 
 from megarl.recipes.recipe import nearest
-from megarl.runtime.secrets import public
+from megarl.runtime.messages.secrets import public
 from megarl.types import UserError
 
 Model = TypeVar("Model", bound=BaseModel)

@@ -11,8 +11,8 @@ from megarl.config.section import Changeable, Controlled, PathText, Runtime, Sec
 from megarl.config.teacher import KEY_VARIABLE, check_server
 from megarl.plugins.loader import FUNCTION, gives_scores, terms
 from megarl.rewards import REWARDS as REGISTRY
-from megarl.services.policy import WAIT_MINUTES
 from megarl.types import UserError
+from megarl.workers.services.policy import WAIT_MINUTES
 
 REWARDS = tuple(REGISTRY)
 

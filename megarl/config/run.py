@@ -9,8 +9,8 @@ from pydantic import Field, JsonValue, field_validator, model_validator
 
 from megarl.config.section import Controlled, PathText, Runtime, Section, TrainingOnly
 from megarl.plugins.loader import FUNCTION
-from megarl.runtime.harmful import Harmful
-from megarl.runtime.urls import check_url
+from megarl.runtime.messages.harmful import Harmful
+from megarl.runtime.storage.urls import check_url
 from megarl.types import UserError
 
 AUTO = "auto"

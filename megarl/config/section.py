@@ -10,7 +10,7 @@ from typing import Annotated, Any, TypeVar, get_args
 
 from pydantic import AfterValidator, BaseModel, ConfigDict
 
-from megarl.runtime.urls import NOT_LOCAL, URL, check_url
+from megarl.runtime.storage.urls import NOT_LOCAL, URL, check_url
 
 T = TypeVar("T")
 Changeable = Annotated[T, "changeable"]  # may change when a run is resumed: it doesn't affect gradients

@@ -7,9 +7,9 @@ import re
 from pydantic import Field, model_validator
 
 from megarl.config.section import Runtime, Section
-from megarl.runtime.secrets import VARIABLE
-from megarl.services.policy import WAIT_MINUTES
+from megarl.runtime.messages.secrets import VARIABLE
 from megarl.types import UserError
+from megarl.workers.services.policy import WAIT_MINUTES
 
 KEY_VARIABLE = "environment variable that holds the API key; null: OPENAI_API_KEY for OpenAI's own URL, else no key"
 

@@ -25,9 +25,9 @@ from megarl.data.problems import Problem
 from megarl.data.readers.limits import MAX_SIZE
 from megarl.plugins.images import BASE64_STARTS, HOLDERS, ORIENTATION, BadImage, is_image, is_part, unwrapped
 from megarl.runtime.files import writing
-from megarl.runtime.harmful import Harmful
-from megarl.runtime.log import ADVICE
-from megarl.runtime.terminal import harmful, printable, shortened, warn
+from megarl.runtime.messages.harmful import Harmful
+from megarl.runtime.messages.log import ADVICE
+from megarl.runtime.messages.terminal import harmful, printable, shortened, warn
 from megarl.types import IMAGE_FORMATS, Image, UserError
 from megarl.types import IMAGE_MARK as MARK
 

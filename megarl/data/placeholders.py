@@ -7,10 +7,10 @@ import re
 from collections.abc import Mapping
 
 from megarl.config import DataConfig
+from megarl.data.checks.options import lettered, options_in
 from megarl.data.columns import Row, listed, scalar_of, value_of
-from megarl.data.options import lettered, options_in
-from megarl.runtime.harmful import Harmful
-from megarl.runtime.terminal import harmful
+from megarl.runtime.messages.harmful import Harmful
+from megarl.runtime.messages.terminal import harmful
 from megarl.types import UserError
 
 COLUMN = re.compile(r"\{row\.([^{}]+)\}")

@@ -22,10 +22,10 @@ from typing import IO, Any, NamedTuple, TypeVar, overload
 
 import numpy as np
 
-from megarl.data.conversations import Turn
+from megarl.data.chat.conversations import Turn
 from megarl.models.storage.restricted_pickle import restricted_loads
 from megarl.runtime.files import writing
-from megarl.runtime.terminal import report, reporting
+from megarl.runtime.messages.terminal import report, reporting
 from megarl.types import Image, Prompt
 
 BLOCK = 1024  # rows written at a time, and read at a time when iterating over all
@@ -36,8 +36,8 @@ STORABLE = {  # all that rows and derived results may be made of, in a file that
     *("builtins.range", "collections.Counter", "array.array", "array._array_reconstructor", "decimal.Decimal"),
     *(f"datetime.{name}" for name in ("date", "time", "datetime", "timedelta", "timezone")),
     *(f"megarl.data.columns.{name}" for name in ("ArrowRow", "TextRow", "LongFloat")),
-    *("megarl.data.problems.Problem", "megarl.data.problems.Unusable", "megarl.data.held_out.Copy"),
-    *("megarl.runtime.terminal.Finding", "megarl.runtime.log.Severity"),
+    *("megarl.data.problems.Problem", "megarl.data.problems.Unusable", "megarl.data.checks.held_out.Copy"),
+    *("megarl.runtime.messages.terminal.Finding", "megarl.runtime.messages.log.Severity"),
 }
 _CANONICAL = json.JSONEncoder(sort_keys=True, default=str).encode
 

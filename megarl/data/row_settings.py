@@ -7,10 +7,10 @@ from typing import Any
 
 from megarl.config import DataConfig
 from megarl.data.benchmarks import Layout, UnusableRow, as_written
+from megarl.data.chat.conversations import decoded
+from megarl.data.checks.shown import is_placed
 from megarl.data.columns import Row, folded, has, value_of
-from megarl.data.conversations import decoded
 from megarl.data.problems import Problem
-from megarl.data.shown import is_placed
 
 KWARGS = "chat_template_kwargs"
 # Parameters of apply_chat_template, which are no variables of a template.

@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 from megarl.config import Config, DataConfig
 from megarl.config.evaluation_sets import GYM, set_name
 from megarl.config.tasks import naming
-from megarl.data.gym import check_held_out
-from megarl.data.held_out import Copy, trained_copies
+from megarl.data.checks.held_out import Copy, trained_copies
+from megarl.data.generators.gym import check_held_out
 from megarl.data.loading import Loader, Split, Splits, load_splits
 from megarl.data.origins import Origins
 from megarl.data.problems import Problem, Problems, Unusable

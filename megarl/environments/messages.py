@@ -12,8 +12,8 @@ from enum import Enum
 from typing import Any, Literal
 
 from megarl.sample_endings import Ending
-from megarl.services.waits import Wait
 from megarl.workers.parcels import Parcel
+from megarl.workers.services.waits import Wait
 
 Turn = dict[str, Any]  # a message of a conversation: role, content
 Parse = Literal["nothing", "reasoning", "tools"]  # what to parse out of a turn; tools: reasoning too

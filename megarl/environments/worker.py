@@ -35,14 +35,14 @@ from megarl.environments.tools.loop import ToolLoop, load_tools
 from megarl.environments.tools.tool import Offer, ToolUnavailable
 from megarl.environments.verifiers.adapter import Adapter
 from megarl.plugins.loader import Unusable, first_line, load_function, number_of
-from megarl.runtime.secrets import print_traceback, redacted
+from megarl.runtime.messages.secrets import print_traceback, redacted
 from megarl.runtime.signals import signals_like_sigterm
 from megarl.sample_endings import Ending
-from megarl.services.outages import is_of_infrastructure
-from megarl.services.policy import CALLER, Caller
-from megarl.services.waits import REPORT_SECONDS
 from megarl.types import ServiceDown
 from megarl.workers.ipc import Stream
+from megarl.workers.services.outages import is_of_infrastructure
+from megarl.workers.services.policy import CALLER, Caller
+from megarl.workers.services.waits import REPORT_SECONDS
 from megarl.workers.user_code import MAX_ERROR, join_parent
 
 THREADS = 4096  # most threads of asyncio.to_thread, for episodes whose code awaits nothing

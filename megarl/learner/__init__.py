@@ -9,7 +9,7 @@ import os
 import warnings
 
 from megarl.learner import cpu
-from megarl.runtime.libraries import LEARNER, check_libraries
+from megarl.runtime.libraries.supported import LEARNER, check_libraries
 
 for logger in ("megatron", "torch.utils.cpp_extension"):  # the latter looks for a GPU when Megatron is imported
     logging.getLogger(logger).setLevel(logging.ERROR)

@@ -12,7 +12,7 @@ from megarl.algorithms.credit import valid_groups
 from megarl.algorithms.custom import custom_function, step_arguments
 from megarl.algorithms.tokens import teacher_or_own
 from megarl.batch import Credit
-from megarl.data.batches.samples import SelectedSamples
+from megarl.batches.samples import SelectedSamples
 from megarl.learner.learner import Learner
 from megarl.learner.scatter import scatter
 from megarl.plugins.arguments import OF_SCORING

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from megarl.config import Config, OptimConfig
 from megarl.config.rollout import used_temperature
+from megarl.learner.checks.safe_kernels import SafeKernels
 from megarl.learner.fast_paths import choose_block_scales
 from megarl.learner.live_shards import LiveShards
 from megarl.learner.mesh import Mesh
@@ -32,7 +33,6 @@ from megarl.learner.modules.lora import add_adapters, merged, save_adapters, unm
 from megarl.learner.modules.routing import watch_routers
 from megarl.learner.modules.token_rows import add_token_rows, sum_tied_gradients
 from megarl.learner.offload import LearnerOffload
-from megarl.learner.safe_kernels import SafeKernels
 from megarl.learner.trainable import Trainable
 from megarl.learner.weights import WeightStream, load_hf_weights
 from megarl.models.family import architecture, read_hf_config

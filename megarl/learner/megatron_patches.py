@@ -1,6 +1,6 @@
 """The patches of Megatron-Core's module globals and MoE layers.
 
-runtime/patch_targets.py lists these and all others. `cpu.py` adapts torch.
+runtime/libraries/patch_targets.py lists these and all others. `cpu.py` adapts torch.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from torch import Tensor
 from megarl.ops import delta_rule
 from megarl.ops.fla_tuning import tune_for_two_lengths
 from megarl.ops.implementation import uses_recurrent_kernels
-from megarl.runtime.patches import original, patch, patched
+from megarl.runtime.libraries.patches import original, patch, patched
 
 _FLEX_ROUTING = {
     "token_probs",

@@ -6,7 +6,7 @@ from typing import Any
 
 from megatron.core.transformer import multi_latent_attention
 
-from megarl.runtime.patches import patch
+from megarl.runtime.libraries.patches import patch
 
 
 def validated(config: Any) -> Any:

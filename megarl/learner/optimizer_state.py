@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from megatron.core.optimizer.distrib_optimizer import DistributedOptimizer
 
-from megarl.runtime.patches import expect, patch
+from megarl.runtime.libraries.patches import expect, patch
 
 MOMENTS = ("exp_avg", "exp_avg_sq")
 

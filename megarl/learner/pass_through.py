@@ -24,9 +24,9 @@ from pydantic import ConfigDict, TypeAdapter, ValidationError
 
 from megarl.config import LearnerConfig
 from megarl.learner.megatron_releases import validated
-from megarl.runtime.log import ADVICE
-from megarl.runtime.terminal import warn
-from megarl.runtime.versions import described, installation
+from megarl.runtime.libraries.versions import described, installation
+from megarl.runtime.messages.log import ADVICE
+from megarl.runtime.messages.terminal import warn
 from megarl.types import UserError
 
 CLASSES: dict[str, Any] = {

@@ -12,7 +12,7 @@ from megatron.core.utils import get_attr_wrapped_model
 from torch import Tensor
 
 from megarl.batch import Batch
-from megarl.data.batches.packing import MicroBatch, context_parts
+from megarl.batches.packing import MicroBatch, context_parts
 from megarl.learner.mesh import Mesh
 from megarl.learner.modules.images import PassImages
 from megarl.learner.modules.packed import PackedSequences

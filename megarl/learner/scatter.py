@@ -6,8 +6,8 @@ from dataclasses import replace
 
 from megarl.algorithms.loss import skips_zero_advantage
 from megarl.batch import Batch
-from megarl.data.batches.batching import RankBatch, Rules, make_plan
-from megarl.data.batches.samples import PackedSamples, Sequences
+from megarl.batches.batching import RankBatch, Rules, make_plan
+from megarl.batches.samples import PackedSamples, Sequences
 from megarl.learner.learner import Learner
 from megarl.learner.scatter_routes import RouteSizes, scatter_routes
 

@@ -14,8 +14,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from megarl.batch import Batch
-from megarl.data.batches.batching import Plan
-from megarl.data.batches.samples import SelectedSamples, Sequences
+from megarl.batches.batching import Plan
+from megarl.batches.samples import SelectedSamples, Sequences
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage
 from megarl.learner.modules.routing import mixtures

@@ -11,8 +11,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from megarl.data.batches.batching import Update
-from megarl.learner.mismatch_limits import MismatchError
+from megarl.batches.batching import Update
+from megarl.learner.checks.mismatch_limits import MismatchError
 from megarl.learner.trainable import Diverged
 from megarl.loop.job import QUICK_WRITE_SECONDS, Job
 from megarl.models.storage.find_checkpoint import latest_checkpoint, step_of

@@ -11,8 +11,8 @@ has no episodes and its engine has just received fresh weights.
 No probe averages out a router's near-tie in a token that all prompts share, such as one of a system prompt. So the
 learner first scores a MoE's samples again with such ties broken differently. If they agree then, the engine is right.
 
-An engine whose tokens don't follow its own log-probs (learner/sampler_check.py) is wrong without a larger probe, since
-that test already excludes chance. It may need many steps, so its second failure stops the run, however late.
+An engine whose tokens don't follow its own log-probs (learner/checks/sampler_check.py) is wrong without a larger probe,
+since that test already excludes chance. It may need many steps, so its second failure stops the run, however late.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from collections import defaultdict
 
 from megarl.config import Config
 from megarl.config.rollout import NO_DRAFTS
-from megarl.learner.agreement import Probe
+from megarl.learner.checks.agreement import Probe
+from megarl.learner.checks.mismatch_limits import LIMIT_KEY, Mismatch, MismatchError, mismatch_limit
+from megarl.learner.checks.sampler_check import WINDOW_TOKENS, Draws
 from megarl.learner.learner import Learner
-from megarl.learner.mismatch_limits import LIMIT_KEY, Mismatch, MismatchError, mismatch_limit
 from megarl.learner.modules.routing import other_ties
-from megarl.learner.sampler_check import WINDOW_TOKENS, Draws
 from megarl.loop.evidence import Evidence
 from megarl.loop.job import Job
 from megarl.rollout.engines.adapters import serves_adapters
 from megarl.rollout.source import RolloutSource
 from megarl.rollout.weight_sync.transfer import listed
-from megarl.runtime.log import CORRECTED, alarm
+from megarl.runtime.messages.log import CORRECTED, alarm
 from megarl.types import Rollout, UntrustedSamplesError
 
 # The significance threshold for an engine that a larger probe has cleared. Mean mismatch times prompts is summed over

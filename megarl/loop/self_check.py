@@ -5,11 +5,11 @@ from __future__ import annotations
 import random
 import socket
 
-from megarl.data.tokenizer import load_tokenizer
-from megarl.learner.gradient_check import TOKENS, GradientCheck, check_gradient
+from megarl.data.chat.tokenizer import load_tokenizer
+from megarl.learner.checks.gradient_check import TOKENS, GradientCheck, check_gradient
 from megarl.learner.learner import Learner
 from megarl.loop.job import Job
-from megarl.runtime.log import CORRECTED, lasting_alarm
+from megarl.runtime.messages.log import CORRECTED, lasting_alarm
 from megarl.runtime.phases import phase
 from megarl.types import GuardError
 

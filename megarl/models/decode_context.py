@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from megarl.runtime.terminal import note
+from megarl.runtime.messages.terminal import note
 from megarl.types import UserError
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ import numpy as np
 from megarl.config.rollout import NO_DRAFTS
 from megarl.recipes.fields import RecipeFields
 from megarl.recipes.validation import mismatch_correction
-from megarl.runtime.log import ADVICE, CORRECTED, Severity
+from megarl.runtime.messages.log import ADVICE, CORRECTED, Severity
 from megarl.types import Metrics
 
 WINDOW = 10  # steps that are averaged, at the beginning and at the end

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from megarl.monitoring.alarm_rules import ENOUGH_CALLS, FAILED_CALLS
-from megarl.runtime.log import ADVICE, CORRECTED, alarm
+from megarl.runtime.messages.log import ADVICE, CORRECTED, alarm
 from megarl.sample_endings import Ending
 
 _RECENT_CALLS = 256  # several prompts' worth, so that one hard problem raises no alarm

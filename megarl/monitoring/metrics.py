@@ -12,9 +12,9 @@ import torch
 from megarl.algorithms.loss import clipped_tokens, kl_estimate, skips_zero_advantage
 from megarl.algorithms.mismatch import sequence_mean
 from megarl.algorithms.reductions import Ranks, Sums
+from megarl.batches.batching import Plan, Update
+from megarl.batches.samples import SelectedSamples
 from megarl.config.evaluation_sets import set_name
-from megarl.data.batches.batching import Plan, Update
-from megarl.data.batches.samples import SelectedSamples
 from megarl.monitoring.pass_at_k import majority_estimate, pass_at_k
 from megarl.monitoring.reward_alarms import is_alarming
 from megarl.monitoring.scores import part_means, pass_rates, score_metrics, split_metrics

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from megarl.algorithms.custom import by_response, custom_function, response_places
 from megarl.algorithms.tokens import teacher_or_own
-from megarl.data.batches.batching import Update
+from megarl.batches.batching import Update
 from megarl.learner.mesh import Mesh
 from megarl.plugins.calls import mean_metrics
 from megarl.recipes.recipe import Recipe

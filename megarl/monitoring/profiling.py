@@ -14,7 +14,7 @@ import torch
 
 from megarl.config import Config
 from megarl.runtime import phases
-from megarl.runtime.patches import expect
+from megarl.runtime.libraries.patches import expect
 
 FOLDER = "profile"
 MOST_ALLOCATIONS = 1_000_000  # allocations of GPU memory that are remembered

@@ -11,7 +11,7 @@ from megarl.recipes.recipe import Recipe
 from megarl.rewards.format import EXAMPLE
 from megarl.rewards.pool import Verdict
 from megarl.rewards.unscored import FINISHED
-from megarl.runtime.log import ADVICE, CORRECTED, alarm, warning
+from megarl.runtime.messages.log import ADVICE, CORRECTED, alarm, warning
 from megarl.types import RewardStatus, SampleGroup
 
 REWARD_ALARM = "reward alarm"

@@ -9,9 +9,9 @@ from typing import Any
 from megarl.config import Config
 from megarl.config.tasks import about
 from megarl.rewards.unscored import FINISHED
-from megarl.runtime.harmful import Harmful
-from megarl.runtime.log import is_first
-from megarl.runtime.terminal import harmful
+from megarl.runtime.messages.harmful import Harmful
+from megarl.runtime.messages.log import is_first
+from megarl.runtime.messages.terminal import harmful
 from megarl.types import Metrics, Rollout, SampleGroup
 
 STEPS_WITHOUT_VERDICT = 3

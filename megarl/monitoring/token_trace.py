@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from megarl.data.batches.batching import Update
-from megarl.data.batches.samples import SelectedSamples
+from megarl.batches.batching import Update
+from megarl.batches.samples import SelectedSamples
 from megarl.learner.learner import Learner
 
 MOST_TOKENS = 4096  # recorded per step

@@ -23,9 +23,9 @@ from megarl.monitoring.mlflow_run import MlflowRun, import_mlflow
 from megarl.monitoring.wandb_run import NOT_UPLOADED, UPLOAD_SECONDS
 from megarl.plugins.loader import first_line
 from megarl.run.resume import keys_of
-from megarl.runtime.log import ADVICE, CORRECTED, alarm, is_alarm, lasting_alarm
+from megarl.runtime.messages.log import ADVICE, CORRECTED, alarm, is_alarm, lasting_alarm
+from megarl.runtime.messages.secrets import public
 from megarl.runtime.processes import describe_exit, kill_tree, python_command, python_path
-from megarl.runtime.secrets import public
 from megarl.runtime.threads import in_thread
 from megarl.samples.table import StoredSample
 from megarl.types import Metrics

@@ -13,7 +13,7 @@ from megarl.config import Config
 from megarl.monitoring.alarm_rules import RULES, WINDOW, alarms
 from megarl.monitoring.eval_results import metric_estimates
 from megarl.run.metrics_file import trained_steps
-from megarl.runtime.log import alarm
+from megarl.runtime.messages.log import alarm
 from megarl.samples.reader import read_samples, run_file
 from megarl.samples.table import by_prompt
 from megarl.types import Metrics

@@ -1,4 +1,4 @@
-"""Run a recurrent kernel on packed sequences, or along the paths of a prefix tree (data/batches/recurrent_paths.py).
+"""Run a recurrent kernel on packed sequences, or along the paths of a prefix tree (batches/recurrent_paths.py).
 
 On a tree, a layer saves each token's inputs once, and the states that are handed over. The backward pass gathers each
 call's paths again and repeats its forward pass.

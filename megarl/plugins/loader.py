@@ -19,7 +19,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from megarl.runtime.secrets import redacted
+from megarl.runtime.messages.secrets import redacted
 
 FUNCTION = r"[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*:[A-Za-z_]\w*"  # module:function
 ENVIRONMENT = "environment"  # the reward term that is the score of the episode's environment

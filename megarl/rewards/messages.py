@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from megarl.rewards.scoring import Score, Settings
-from megarl.services.waits import Wait
 from megarl.workers.parcels import Parcel
+from megarl.workers.services.waits import Wait
 
 
 @dataclass(frozen=True)

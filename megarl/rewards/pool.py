@@ -24,9 +24,9 @@ from megarl.rewards.messages import Load, Loaded
 from megarl.rewards.process import NoVerdict, SharedBatch, Workers
 from megarl.rewards.scoring import Batch, Completion, Limits, Score, Settings, prompt_of
 from megarl.rewards.votes import set_votes
-from megarl.runtime.harmful import Harmful
-from megarl.runtime.log import CORRECTED
-from megarl.runtime.terminal import harmful, warn_once
+from megarl.runtime.messages.harmful import Harmful
+from megarl.runtime.messages.log import CORRECTED
+from megarl.runtime.messages.terminal import harmful, warn_once
 from megarl.types import FEEDBACK, Prompt, RewardStatus, SampleGroup, UserError
 from megarl.workers.background import Background
 from megarl.workers.parcels import Shared

@@ -18,13 +18,13 @@ from typing import Any, NamedTuple
 from megarl.plugins.snapshot import Snapshot
 from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Failed, Load, Loaded, Waiting
 from megarl.rewards.scoring import Completion, Limits, Score, TrainerState
-from megarl.runtime.log import CORRECTED, lasting_alarm
+from megarl.runtime.messages.log import CORRECTED, lasting_alarm
 from megarl.runtime.phases import report_progress
-from megarl.services.waits import note_wait
 from megarl.types import RewardStatus, ServiceDown, UserError
 from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.parcels import Shared
 from megarl.workers.process import HERE, Node, WorkerHandle, WorkerSpec
+from megarl.workers.services.waits import note_wait
 from megarl.workers.user_code import load_code, waited_for_core
 
 # sympy's search order depends on hashes; each of malloc's arenas takes 64 MiB of the address space.

@@ -19,8 +19,8 @@ from megarl.rewards.math.ranges import range_of
 from megarl.rewards.math.reference import fits_no_box
 from megarl.rewards.math.stored import structure_of
 from megarl.rewards.pool import RewardPool
-from megarl.runtime.harmful import Harmful
-from megarl.runtime.terminal import harmful
+from megarl.runtime.messages.harmful import Harmful
+from megarl.runtime.messages.terminal import harmful
 from megarl.types import RewardStatus, UserError
 
 if TYPE_CHECKING:

@@ -15,8 +15,8 @@ from megarl.rewards.code.rows import is_program, left_out, solutions_of
 from megarl.rewards.code.signatures import imports_of
 from megarl.rewards.pool import Group, RewardPool, Verdict
 from megarl.rewards.scoring import Completion, TrainerState, columns_of
-from megarl.runtime.log import ADVICE
-from megarl.runtime.terminal import warn
+from megarl.runtime.messages.log import ADVICE
+from megarl.runtime.messages.terminal import warn
 from megarl.types import Prompt, UserError
 
 if TYPE_CHECKING:

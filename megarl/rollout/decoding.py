@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 
 from megarl.config import Config
-from megarl.data.image_processor import image_processor
-from megarl.data.turn_frame import closing_tokens, ends_of_turn, frame
+from megarl.data.chat.image_processor import image_processor
+from megarl.data.chat.turn_frame import closing_tokens, ends_of_turn, frame
 from megarl.rewards import Reward, parts_of
 from megarl.rewards.reasoning import OPENINGS
 from megarl.types import UserError

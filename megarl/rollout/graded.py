@@ -22,8 +22,8 @@ from megarl.rewards.pool import Verdict
 from megarl.rollout.engines.messages import OF_SAMPLES, Request, Response
 from megarl.rollout.journal import record_of, responses_in
 from megarl.rollout.selection import plain_row
-from megarl.runtime.formats import migrate_image
-from megarl.runtime.lease import fence
+from megarl.runtime.storage.formats import migrate_image
+from megarl.runtime.storage.lease import fence
 from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
 
 KINDS = ("groups", "replaced", "probe")

@@ -19,9 +19,9 @@ from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.weight_sync.clock import Clock
 from megarl.rollout.weight_sync.coordinator import WeightSync
 from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferError
-from megarl.runtime.log import ADVICE, CORRECTED, alarm
 from megarl.runtime.memory import GIB
-from megarl.runtime.terminal import warn
+from megarl.runtime.messages.log import ADVICE, CORRECTED, alarm
+from megarl.runtime.messages.terminal import warn
 
 if TYPE_CHECKING:
     from megarl.learner.learner import Learner

@@ -20,12 +20,12 @@ from pathlib import Path
 from textwrap import shorten
 from typing import Any
 
-from megarl.runtime.lease import Superseded, fence
-from megarl.runtime.log import fatal, log, unwritten, write_log
-from megarl.runtime.outputs import remove_own
-from megarl.runtime.secrets import redacted
-from megarl.runtime.storage import best_effort
-from megarl.runtime.terminal import printable
+from megarl.runtime.messages.log import fatal, log, unwritten, write_log
+from megarl.runtime.messages.secrets import redacted
+from megarl.runtime.messages.terminal import printable
+from megarl.runtime.storage.io_errors import best_effort
+from megarl.runtime.storage.lease import Superseded, fence
+from megarl.runtime.storage.outputs import remove_own
 from megarl.types import Metrics
 
 FOLDER, OWN_FILES = "logs/attempts", r"\d{3,}\.(jsonl|\w+\.txt)"

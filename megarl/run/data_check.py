@@ -19,21 +19,21 @@ from pathlib import Path
 from typing import NamedTuple
 
 from megarl.config import Config
-from megarl.data.folders import files_of, is_file_name
 from megarl.data.loading import Splits
 from megarl.data.origins import Origins, commits_in, origins_in, source_key
 from megarl.data.problems import STORABLE, Problems
+from megarl.data.readers.folders import files_of, is_file_name
 from megarl.data.sources import Rows
 from megarl.data.tasks import load_tasks
 from megarl.models.storage.restricted_pickle import RefusedPickle, restricted_loads
 from megarl.run.fingerprints import MODEL_FILES
 from megarl.runtime.files import sha256
-from megarl.runtime.formats import SOURCE, UNKNOWN_SOURCE
-from megarl.runtime.outputs import is_own, publish, scratch
-from megarl.runtime.storage import best_effort
-from megarl.runtime.terminal import Finding, note, report, reporting
-from megarl.runtime.urls import URL
-from megarl.runtime.versions import package_versions
+from megarl.runtime.libraries.versions import package_versions
+from megarl.runtime.messages.terminal import Finding, note, report, reporting
+from megarl.runtime.storage.formats import SOURCE, UNKNOWN_SOURCE
+from megarl.runtime.storage.io_errors import best_effort
+from megarl.runtime.storage.outputs import is_own, publish, scratch
+from megarl.runtime.storage.urls import URL
 from megarl.types import UserError
 
 FILE, KEY = "data_check.zip", "megarl key"

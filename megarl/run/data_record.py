@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+from megarl.data.checks.unusable import FILE as UNUSABLE
 from megarl.data.loading import Splits
-from megarl.data.unusable import FILE as UNUSABLE
 from megarl.runtime.files import write_whole
-from megarl.runtime.log import CORRECTED
-from megarl.runtime.outputs import is_own
-from megarl.runtime.records import SIGNATURES
-from megarl.runtime.terminal import printable, warn
+from megarl.runtime.messages.log import CORRECTED
+from megarl.runtime.messages.terminal import printable, warn
+from megarl.runtime.storage.outputs import is_own
+from megarl.runtime.storage.records import SIGNATURES
 
 PREVIEWS = "example_prompts.txt"
 

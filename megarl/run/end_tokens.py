@@ -10,16 +10,16 @@ import torch
 import torch.nn.functional as F
 
 from megarl.config import Config, DataConfig
-from megarl.data.templates import ANSWER, QUESTION, TOOL, try_render
-from megarl.data.tokenizer import load_tokenizer, policy_tokenizer
-from megarl.data.turn_frame import CALL_ID, closing_tokens, probe_call, response_end
+from megarl.data.chat.templates import ANSWER, QUESTION, TOOL, try_render
+from megarl.data.chat.tokenizer import load_tokenizer, policy_tokenizer
+from megarl.data.chat.turn_frame import CALL_ID, closing_tokens, probe_call, response_end
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.generation import generation_settings, stop_tokens
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.storage.weight_files import EMBEDDING, HEAD
-from megarl.runtime.harmful import Harmful
-from megarl.runtime.log import ADVICE, CORRECTED
-from megarl.runtime.terminal import harmful, warn, warn_once
+from megarl.runtime.messages.harmful import Harmful
+from megarl.runtime.messages.log import ADVICE, CORRECTED
+from megarl.runtime.messages.terminal import harmful, warn, warn_once
 from megarl.types import UserError
 
 ALIKE = 0.99  # cosine of two output rows: those of tokens that were never a target all get the same gradient

@@ -7,16 +7,16 @@ from pathlib import Path
 
 from megarl.config import Config
 from megarl.config.contradictions import length_contradictions
-from megarl.data.demonstrations import Demonstrations
+from megarl.data.chat.tokenizer import policy_tokenizer
 from megarl.data.prompts import checked_prompts
-from megarl.data.tokenizer import policy_tokenizer
+from megarl.data.sft.demonstrations import Demonstrations
 from megarl.models.storage.find_checkpoint import find_checkpoint, step_of
 from megarl.run.data_check import load_checked
 from megarl.run.prompt_settings import with_chat_template
 from megarl.run.resume import begun_origins, held_by
 from megarl.run.stages import ORIGIN
 from megarl.runtime.files import read_json
-from megarl.runtime.terminal import findings_of, obeys_accept
+from megarl.runtime.messages.terminal import findings_of, obeys_accept
 from megarl.types import UserError
 
 

@@ -9,7 +9,7 @@ from megarl.config.shipped import CONFIGS
 from megarl.models.storage.find_checkpoint import padded
 from megarl.models.storage.find_model import find_model
 from megarl.run.resume import held_by
-from megarl.runtime.records import config_file, recorded_in
+from megarl.runtime.storage.records import config_file, recorded_in
 from megarl.types import UserError
 
 _IN_A_RUN = re.compile(r"(.*?/)??(hf|adapter|checkpoints/step_\d+|exports/step_\d+(/hf|/adapter)?)")  # run, model

@@ -10,9 +10,9 @@ from typing import Any
 
 from megarl.config import Config
 from megarl.config.rollout import used_temperature
-from megarl.data.templates import CLOCK
-from megarl.data.tokenizer import policy_tokenizer
-from megarl.data.turn_frame import ends_of_turn
+from megarl.data.chat.templates import CLOCK
+from megarl.data.chat.tokenizer import policy_tokenizer
+from megarl.data.chat.turn_frame import ends_of_turn
 from megarl.models.storage.export import PolicyFiles
 from megarl.models.storage.generation import generation_settings, stop_tokens
 from megarl.run.model_card import ModelCard, template_arguments

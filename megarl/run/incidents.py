@@ -17,7 +17,7 @@ from pathlib import Path
 
 from megarl.models.storage.find_checkpoint import STEP, complete_checkpoints, unless_unreadable
 from megarl.runtime.files import write_whole
-from megarl.runtime.outputs import remove_own
+from megarl.runtime.storage.outputs import remove_own
 from megarl.types import Metrics
 
 FOLDER, RECORD = "incidents", "incident.json"

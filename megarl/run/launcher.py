@@ -16,11 +16,11 @@ from megarl.run.stopping import TERMINATED, TIME_IS_UP, Interrupted, Stopped
 from megarl.runtime.cgroups import cores
 from megarl.runtime.distributed.rank import LAST_WORDS, USER_ERROR
 from megarl.runtime.distributed.rendezvous import LOOPBACK, loopback_interfaces, reach_ray_engines
-from megarl.runtime.log import unwritten
 from megarl.runtime.machine import usable_gpus
 from megarl.runtime.memory import LARGE_PAGES
+from megarl.runtime.messages.log import unwritten
+from megarl.runtime.messages.terminal import note
 from megarl.runtime.processes import describe_exit, python_command, python_path
-from megarl.runtime.terminal import note
 from megarl.types import UserError
 
 FOUND = "found"  # file beside the ranks' last words
@@ -43,7 +43,7 @@ def launch(config: Config, arguments: list[str], found: Any) -> None:
     from torch.distributed.elastic.multiprocessing import Std
     from torch.distributed.launcher.api import LaunchConfig
 
-    from megarl.run.torchrun import RankLogs, run_ranks
+    from megarl.run.supervision.torchrun import RankLogs, run_ranks
 
     gpus = usable_gpus()
     ranks = rank_count(config.learner, gpus)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from megarl.runtime.formats import migrate_first_step
+from megarl.runtime.storage.formats import migrate_first_step
 from megarl.types import Metrics
 
 METRICS = "metrics.jsonl"

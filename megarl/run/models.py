@@ -7,8 +7,8 @@ from pathlib import Path
 
 from megarl.config import Config
 from megarl.config.model import ModelConfig
-from megarl.data.image_processor import image_processor
-from megarl.data.tokenizer import refuse_unconverted
+from megarl.data.chat.image_processor import image_processor
+from megarl.data.chat.tokenizer import refuse_unconverted
 from megarl.models.drafter import drafter_folder
 from megarl.models.family import read_hf_config
 from megarl.models.storage.find_checkpoint import find_checkpoint
@@ -17,7 +17,7 @@ from megarl.models.storage.hub import COMMIT, is_hub_id, pinned_name, revisions_
 from megarl.models.storage.quantization import how_to_dequantize, is_quantized, quantization_of
 from megarl.run.resume import held_by, recorded_config
 from megarl.runtime.distributed.rank import warn_for_job
-from megarl.runtime.log import ADVICE, CORRECTED
+from megarl.runtime.messages.log import ADVICE, CORRECTED
 from megarl.types import UserError
 
 

@@ -11,12 +11,12 @@ from pathlib import Path
 
 from megarl.config import Config, dump_config, yaml12
 from megarl.config.shipped import CONFIGS, PACKAGE
-from megarl.data.downloads import cache_folder, is_downloaded
+from megarl.data.readers.downloads import cache_folder, is_downloaded
 from megarl.run.fingerprints import code_files
 from megarl.runtime.files import write_whole, writing
-from megarl.runtime.outputs import is_own
-from megarl.runtime.recorded_secrets import with_placeholders
-from megarl.runtime.records import CONFIG, CONFIG_BESIDE, SIGNATURES
+from megarl.runtime.messages.recorded_secrets import with_placeholders
+from megarl.runtime.storage.outputs import is_own
+from megarl.runtime.storage.records import CONFIG, CONFIG_BESIDE, SIGNATURES
 from megarl.types import UserError
 
 

@@ -9,16 +9,16 @@ from pathlib import Path
 from typing import Any
 
 from megarl.config import Config
-from megarl.data.chat_models import is_instruct, needs_template, turn_markers
+from megarl.data.chat.chat_models import is_instruct, needs_template, turn_markers
+from megarl.data.chat.tokenizer import policy_tokenizer
+from megarl.data.checks.shown import shown_text
 from megarl.data.loading import Splits, check_turns
 from megarl.data.prompts import longest_prompt
-from megarl.data.shown import shown_text
-from megarl.data.tokenizer import policy_tokenizer
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.find_checkpoint import find_checkpoint
 from megarl.run.end_tokens import untrained_tokens
 from megarl.run.resume import held_by, recorded_config
-from megarl.runtime.records import config_file
+from megarl.runtime.storage.records import config_file
 from megarl.types import UserError
 
 SAMPLED_ROWS = 32  # of each source, in which the template's markers are sought

@@ -11,8 +11,8 @@ from itertools import count
 from pathlib import Path
 
 from megarl.config import yaml12
-from megarl.runtime.secrets import public
-from megarl.runtime.terminal import MAX_LINE
+from megarl.runtime.messages.secrets import public
+from megarl.runtime.messages.terminal import MAX_LINE
 from megarl.types import UserError
 
 

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from megarl.runtime.files import fingerprint
-from megarl.runtime.outputs import publish, scratch
-from megarl.runtime.storage import append
+from megarl.runtime.storage.io_errors import append
+from megarl.runtime.storage.outputs import publish, scratch
 
 _FOLDER = "saved_code"
 _CHANGES = f"{_FOLDER}/changes.jsonl"

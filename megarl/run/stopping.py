@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from megarl.models.storage.find_checkpoint import step_folders
 from megarl.runtime.files import is_storage_failure
-from megarl.runtime.lease import Superseded
-from megarl.runtime.log import without_alarm
-from megarl.runtime.shared import refresh
+from megarl.runtime.messages.log import without_alarm
+from megarl.runtime.messages.terminal import note
 from megarl.runtime.signals import signals_like_sigterm
-from megarl.runtime.storage import best_effort
-from megarl.runtime.terminal import note
+from megarl.runtime.storage.io_errors import best_effort
+from megarl.runtime.storage.lease import Superseded
+from megarl.runtime.storage.shared import refresh
 from megarl.types import GuardError, Metrics, ServiceDown
 
 if TYPE_CHECKING:

@@ -21,8 +21,9 @@ from typing import NamedTuple
 import torch
 from torch.distributed import DistError, TCPStore
 
-from megarl.run.health import fault_of_install, fault_of_node
-from megarl.run.membership import (
+from megarl.run.stopping import TERMINATED
+from megarl.run.supervision.health import fault_of_install, fault_of_node
+from megarl.run.supervision.membership import (
     FOR_EVER,
     ControlStore,
     Place,
@@ -32,17 +33,16 @@ from megarl.run.membership import (
     is_listening,
     own_address,
 )
-from megarl.run.node_ranks import NodeRanks, first_cause
-from megarl.run.restarts import UNAVAILABLE, Restarts
-from megarl.run.stopping import TERMINATED
-from megarl.run.suspects import Suspects, mark_faulty
+from megarl.run.supervision.node_ranks import NodeRanks, first_cause
+from megarl.run.supervision.restarts import UNAVAILABLE, Restarts
+from megarl.run.supervision.suspects import Suspects, mark_faulty
 from megarl.runtime.distributed.outcomes import Outcome
 from megarl.runtime.distributed.rank import USER_ERROR
 from megarl.runtime.distributed.rendezvous import LOOPBACK, LOST_SECONDS, loopback_store
-from megarl.runtime.log import fatal, log, reworded
+from megarl.runtime.messages.log import fatal, log, reworded
+from megarl.runtime.messages.streams import lossy_output
+from megarl.runtime.messages.terminal import MAX_LINE, printable, shortened
 from megarl.runtime.signals import has_terminal, signals_like_sigterm
-from megarl.runtime.streams import lossy_output
-from megarl.runtime.terminal import MAX_LINE, printable, shortened
 
 LAUNCH, ATTEMPT = "MEGARL_LAUNCH", "MEGARL_ATTEMPT"  # variables of the ranks
 POLL_SECONDS = 0.25

@@ -16,14 +16,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any
 
-from megarl.runtime.guarded_folders import guard
-from megarl.runtime.holders import this_process
-from megarl.runtime.lease import LEASE, accounts_for_flock, leased, live_holder
-from megarl.runtime.outputs import is_own, publish, scratch, without_scratch
-from megarl.runtime.secrets import redacted
-from megarl.runtime.shared import refresh
-from megarl.runtime.storage import StorageError, error_number, is_transient, with_retries
-from megarl.runtime.urls import NOT_LOCAL, URL
+from megarl.runtime.messages.secrets import redacted
+from megarl.runtime.storage.guarded_folders import guard
+from megarl.runtime.storage.holders import this_process
+from megarl.runtime.storage.io_errors import StorageError, error_number, is_transient, with_retries
+from megarl.runtime.storage.lease import LEASE, accounts_for_flock, leased, live_holder
+from megarl.runtime.storage.outputs import is_own, publish, scratch, without_scratch
+from megarl.runtime.storage.shared import refresh
+from megarl.runtime.storage.urls import NOT_LOCAL, URL
 from megarl.types import UserError
 
 GIT_LFS = b"version https://git-lfs.github.com/spec/"

@@ -10,7 +10,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from megarl.runtime.patches import original
+from megarl.runtime.libraries.patches import original
 from megarl.types import UserError
 
 OPEN_FILES = 65536

@@ -15,11 +15,11 @@ from pathlib import Path
 
 import psutil
 
-from megarl.runtime.bounded_log import bounded_log
 from megarl.runtime.cgroups import memory_kills, memory_limit
 from megarl.runtime.distributed.rank import is_of_launcher
 from megarl.runtime.fork.standby import take_standby
-from megarl.runtime.shared import refresh
+from megarl.runtime.messages.bounded_log import bounded_log
+from megarl.runtime.storage.shared import refresh
 
 ROOT = Path(__file__).parents[2]  # the checkout, or the folder that megarl is installed in
 OTHER_PYTHON = ROOT / "megarl/workers/other_python.py"

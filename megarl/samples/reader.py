@@ -12,8 +12,8 @@ from typing import NamedTuple
 import msgspec
 
 from megarl.config import load_config
-from megarl.runtime.formats import complete_sample, lacks_final_scores, migrate_samples
-from megarl.runtime.records import config_file
+from megarl.runtime.storage.formats import complete_sample, lacks_final_scores, migrate_samples
+from megarl.runtime.storage.records import config_file
 from megarl.samples.table import StoredGroup, StoredSample, by_prompt, scored_as_a_whole
 from megarl.types import UserError
 

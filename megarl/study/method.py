@@ -6,8 +6,8 @@ import numpy as np
 
 from megarl.algorithms import RECIPES, Recipe
 from megarl.data.origins import commits_in
-from megarl.runtime.secrets import public
-from megarl.runtime.versions import package_versions
+from megarl.runtime.libraries.versions import package_versions
+from megarl.runtime.messages.secrets import public
 from megarl.study.config import OF_THE_ROW, Settings, flatten
 from megarl.study.results import Results
 
@@ -99,7 +99,7 @@ def _probe(results: Results) -> list[str]:
     """Say what entropy and KL were measured on, if they were."""
     if all(results.scores("entropy", recipe) is None for recipe in results.runs):
         return []
-    from megarl.learner.agreement import PROBE_GROUPS  # imports Megatron
+    from megarl.learner.checks.agreement import PROBE_GROUPS  # imports Megatron
 
     return [
         f"Entropy (of the whole distribution) and KL are measured on the held-out samples of the first "

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from megarl.config import RewardConfig
 from megarl.rollout.regrading import Regrader
 from megarl.runtime.files import fingerprint, read_json, write_whole
-from megarl.runtime.outputs import is_own
+from megarl.runtime.storage.outputs import is_own
 from megarl.samples.reader import SampleFile, read_samples, run_file
 from megarl.samples.table import by_prompt, by_set
 from megarl.study.published import GRADERS

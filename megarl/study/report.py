@@ -14,7 +14,7 @@ from rich.text import Text
 
 from megarl.plugins.loader import gives_scores
 from megarl.runtime.files import write_whole
-from megarl.runtime.records import check_records
+from megarl.runtime.storage.records import check_records
 from megarl.study.beside_paper import beside_paper, percentages
 from megarl.study.claims import A_THIRD, TIE_MARGIN, Claim, Judgement, judge_all, tally
 from megarl.study.method import method, model_size

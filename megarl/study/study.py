@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import importlib.util
 
-from megarl.runtime.console import PlainConsole
-from megarl.runtime.guarded_folders import storage_policy
+from megarl.runtime.messages.console import PlainConsole
+from megarl.runtime.storage.guarded_folders import storage_policy
 from megarl.study.config import load_study
 from megarl.study.fetch import fetched
 from megarl.study.records import store

@@ -5,7 +5,7 @@ import torch
 
 from megarl.algorithms.distillation import top_k_kl, within_grammar
 from megarl.batch import Credit
-from megarl.data.batches.samples import SelectedSamples
+from megarl.batches.samples import SelectedSamples
 from megarl.grammar_masks import is_forced, packed
 from megarl.types import Prompt, Sample, SampleGroup
 

@@ -12,7 +12,7 @@ import torch
 
 from megarl.commands.diff import report
 from megarl.config import parse_config
-from megarl.data.tokenizer import load_tokenizer
+from megarl.data.chat.tokenizer import load_tokenizer
 from megarl.learner.conversion import compare
 from megarl.learner.modules import layers
 

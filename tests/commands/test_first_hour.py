@@ -12,8 +12,8 @@ import pytest
 from megarl import cli
 from megarl.commands.init import write_config
 from megarl.config import load_config, parse_config
-from megarl.preflight import check_run
-from megarl.runtime.console import PlainConsole
+from megarl.loop.preflight import check_run
+from megarl.runtime.messages.console import PlainConsole
 from megarl.types import UserError
 
 RELEASE = Path(__file__).parents[1] / "compat/releases/7fd5525d.tar.xz"

@@ -11,8 +11,8 @@ from published_models import MODELS
 from megarl.cli import main
 from megarl.commands.init import write_config
 from megarl.config import load_config
+from megarl.data.chat.templates import fill
 from megarl.data.loading import load_problems
-from megarl.data.templates import fill
 from megarl.types import UserError
 
 

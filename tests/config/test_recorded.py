@@ -7,7 +7,7 @@ import pytest
 
 from megarl.config import dump_config, load_config
 from megarl.run.resume import check_run_folder
-from megarl.runtime.formats import stamped
+from megarl.runtime.storage.formats import stamped
 from megarl.types import UserError
 
 MINE = "{model: {path: built-in}, data: {train: arithmetic}}"

@@ -18,10 +18,10 @@ from megarl.config.run import RunConfig
 from megarl.config.shipped import CONFIGS
 from megarl.data.loading import load_splits
 from megarl.data.tasks import load_tasks
+from megarl.loop.preflight import check_run
 from megarl.planner.memory import gpus_of
 from megarl.planner.search import refusal_of
 from megarl.planner.speed_settings import pasted
-from megarl.preflight import check_run
 from megarl.types import UserError
 
 ON_GPUS = [*MODELS, *WITH_IMAGES]
@@ -99,7 +99,7 @@ def test_its_data_loads_in_the_published_layout(name, hub):
 )
 def test_no_check_of_its_data_prompts_or_reward_refuses_it(name, hub, tmp_path, monkeypatch):
     """With its published config.json, but a tokenizer of bytes. The checks of GPUs can't pass here."""
-    monkeypatch.setattr("megarl.preflight.check_machine", lambda *_, **__: None)
+    monkeypatch.setattr("megarl.loop.preflight.check_machine", lambda *_, **__: None)
     push_data_sets(hub)
     tokenizer = tokenizer_for(TEMPLATES["qwen3"])
     tokenizer.save_pretrained(model := tmp_path / "model")

@@ -5,7 +5,7 @@ from fractions import Fraction
 import pytest
 from transformers import AutoTokenizer, LlamaConfig, Qwen2Config
 
-from megarl.data.arithmetic import (
+from megarl.data.generators.arithmetic import (
     LEVELS,
     MAX_PROMPT_TOKENS,
     MAX_RESPONSE_TOKENS,

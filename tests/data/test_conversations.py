@@ -12,12 +12,12 @@ import pytest
 from chat_templates import TEMPLATES, families, tokenizer_for
 
 from megarl.config import DataConfig, RewardConfig
-from megarl.data.demonstrations import targets_for
+from megarl.data.chat.templates import CLOCK, Unwritable
+from megarl.data.checks.prompt_checks import check_prompts
 from megarl.data.loading import load_splits
-from megarl.data.prompt_checks import check_prompts
 from megarl.data.prompts import prompt_texts
-from megarl.data.templates import CLOCK, Unwritable
-from megarl.runtime.terminal import HarmfulFinding
+from megarl.data.sft.demonstrations import targets_for
+from megarl.runtime.messages.terminal import HarmfulFinding
 from megarl.types import UserError
 
 WORDS = ["sum", "it", 'say "so"', "größe", "雨", "a\\b", "two\nlines", "{x}", "[1]", "null", "ok", "ok"]

@@ -7,15 +7,15 @@ import pytest
 from pictures import png
 
 from megarl.config import load_config
-from megarl.data import arithmetic
+from megarl.data.generators import arithmetic
 from megarl.data.prompts import checked_prompts
 from megarl.data.tasks import copies_in, load_tasks, overlap_metrics
+from megarl.loop.preflight.data import check_data
 from megarl.monitoring.logger import summary
-from megarl.preflight.data import check_data
 from megarl.run.epochs import counted_epochs
 from megarl.run.models import with_models
-from megarl.runtime.console import PlainConsole
-from megarl.runtime.terminal import findings_of
+from megarl.runtime.messages.console import PlainConsole
+from megarl.runtime.messages.terminal import findings_of
 
 STORY = (
     "A farmer sells 12 baskets of ripe apples at the market every morning, and each basket holds 7 apples. After the "

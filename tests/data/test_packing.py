@@ -3,7 +3,7 @@ import torch
 from dealing import micro_batches, positions
 
 from megarl.batch import build_demonstration_batch
-from megarl.data.batches.packing import context_parts
+from megarl.batches.packing import context_parts
 
 
 def make_batch(lengths, seed=0, prompts=None):

@@ -5,8 +5,8 @@ import pytest
 import torch
 from trees import Episode, episodes_of, kept_of, random_groups
 
-from megarl.data.batches.batching import RankBatch, Rules, make_plan
-from megarl.data.batches.packing import lay_out, segment_positions
+from megarl.batches.batching import RankBatch, Rules, make_plan
+from megarl.batches.packing import lay_out, segment_positions
 
 RULES = {
     "shared": {"share_prompts": True, "multiple": 8},

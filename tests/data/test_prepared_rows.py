@@ -12,13 +12,13 @@ import pytest
 from pictures import png, with_patches
 from stored_evaluations import evaluated
 
-from megarl.commands import prepare_data
+from megarl.commands.prepare_data import command as prepare_data
 from megarl.config import load_config
+from megarl.data.chat.templates import chat_of
 from megarl.data.tasks import load_tasks
-from megarl.data.templates import chat_of
 from megarl.rewards.code.cases import tests_of as read_tests
 from megarl.rewards.code.rows import solutions_of
-from megarl.runtime.terminal import findings_of
+from megarl.runtime.messages.terminal import findings_of
 from megarl.types import data_url
 
 WORDS = ["heron", "finch", "otter", "crane"]

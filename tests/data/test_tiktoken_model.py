@@ -5,8 +5,8 @@ import json
 
 import pytest
 
-from megarl.data.tiktoken_model import convert_tokenizer
-from megarl.data.tokenizer import load_tokenizer
+from megarl.data.chat.tiktoken_model import convert_tokenizer
+from megarl.data.chat.tokenizer import load_tokenizer
 from megarl.types import UserError
 
 # Like Moonlight's, and unlike the one that transformers assumes, it splits at Han characters and at capitals.

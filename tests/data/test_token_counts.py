@@ -8,8 +8,8 @@ from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
 from megarl.config.shipped import BUILT_IN_MODEL
-from megarl.data.token_counts import FORMS, TokenCounter
-from megarl.data.tokenizer import load_tokenizer
+from megarl.data.chat.token_counts import FORMS, TokenCounter
+from megarl.data.chat.tokenizer import load_tokenizer
 
 LONGER = "\u0390\u0344\u1d160\ufb2c\ufdfa\ufefb½ﬃa\u0301<\u0338ä"  # in some normal form
 

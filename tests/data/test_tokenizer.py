@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from megarl.data.tokenizer import check_stop_tokens, check_vocabulary, load_tokenizer
+from megarl.data.chat.tokenizer import check_stop_tokens, check_vocabulary, load_tokenizer
 from megarl.models.family import read_hf_config
 from megarl.types import UserError
 

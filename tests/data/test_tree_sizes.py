@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 from trees import kept_of, random_groups
 
-from megarl.data.batches.batching import Rules, make_plan
-from megarl.data.batches.prefix_tree import PrefixTree
-from megarl.data.batches.tree_sizes import TreeSizes, unshared_rows
+from megarl.batches.batching import Rules, make_plan
+from megarl.batches.prefix_tree import PrefixTree
+from megarl.batches.tree_sizes import TreeSizes, unshared_rows
 
 
 @pytest.mark.parametrize("vocabulary", [3, 50])

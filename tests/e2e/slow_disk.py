@@ -59,7 +59,7 @@ def free(size):
 if __name__ == "hook" and "RANK" in os.environ and (asked := os.environ.get(VARIABLE)):
     rank, name, number = asked.split()
     if rank == os.environ["RANK"]:
-        from megarl.runtime import io_progress
+        from megarl.runtime.storage import io_progress
 
         io_progress.QUICK_SECONDS = 0.25
         globals()[name](int(number))

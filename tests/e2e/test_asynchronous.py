@@ -9,8 +9,8 @@ import pytest
 from small_runs import rows_of
 
 from megarl.config import load_config
+from megarl.data.chat.tokenizer import load_tokenizer
 from megarl.data.prompts import load_prompts
-from megarl.data.tokenizer import load_tokenizer
 
 pytestmark = pytest.mark.processes
 

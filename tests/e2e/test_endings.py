@@ -18,7 +18,7 @@ from small_runs import processes_of, write_config
 from waiting import wait_until
 from whole_runs import train
 
-from megarl.data import arithmetic
+from megarl.data.generators import arithmetic
 
 pytestmark = pytest.mark.processes
 STEPS = 4
@@ -151,7 +151,7 @@ def send_signals(command, ending, folder):
 # SFT runs none of the user's code, so a program that is its own rank breaks the data.
 BROKEN_DATA = """
 from megarl import cli
-from megarl.data.demonstrations import Demonstrations
+from megarl.data.sft.demonstrations import Demonstrations
 
 def at_step(self, step, read=Demonstrations.at_step):
     if step == 2:
@@ -175,7 +175,7 @@ def test_an_ending_saves_and_logs_its_cause_and_a_resume_gives_the_undisturbed_w
         program = [
             sys.executable,
             "-m",
-            "megarl.run.torchrun",
+            "megarl.run.supervision.torchrun",
             "--nproc-per-node=2",
             "--local-addr=127.0.0.1",
             "rank.py",

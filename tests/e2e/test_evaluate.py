@@ -15,15 +15,15 @@ import torch
 from stored_evaluations import stored
 
 from megarl.config import load_config
-from megarl.data import arithmetic
+from megarl.data.generators import arithmetic
 from megarl.data.prompts import load_prompts
 from megarl.evaluate import _with_room
+from megarl.loop.preflight import check_run_folder
 from megarl.models.storage.find_model import find_model
 from megarl.monitoring.eval_results import results
-from megarl.preflight import check_run_folder
 from megarl.run.eval_store import EvaluationFolder, check_continues
 from megarl.runtime.files import fingerprint
-from megarl.runtime.versions import package_versions
+from megarl.runtime.libraries.versions import package_versions
 from megarl.types import RewardStatus, Sample, SampleGroup, UserError
 
 pytestmark = pytest.mark.processes

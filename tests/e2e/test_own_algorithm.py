@@ -12,7 +12,7 @@ import pytest
 from small_runs import metrics_of, rows_of
 
 from megarl.commands.prove_resume import compare
-from megarl.replay.source import warn_of_edits
+from megarl.commands.replay.source import warn_of_edits
 from megarl.run.resume import recorded_config
 
 pytestmark = pytest.mark.processes

@@ -12,7 +12,7 @@ from small_runs import rows_of, write_config
 from waiting import wait_until
 from whole_runs import train
 
-from megarl.runtime.lease import LEASE
+from megarl.runtime.storage.lease import LEASE
 
 pytestmark = [pytest.mark.processes, pytest.mark.full]
 

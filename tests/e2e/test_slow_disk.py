@@ -9,8 +9,8 @@ from small_runs import metrics_of, rows_of, write_config
 from whole_runs import megarl
 
 from megarl.commands.prove_resume import _digests
+from megarl.commands.report.status import read_status
 from megarl.models.storage.find_checkpoint import complete_checkpoints, latest_checkpoint, step_of
-from megarl.report.status import read_status
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 ALWAYS = ("run.checkpoint_every=0", "run.checkpoint_minutes=1e-9")

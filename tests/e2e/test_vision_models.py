@@ -18,7 +18,7 @@ from whole_runs import megarl, train
 
 from megarl.config import load_config
 from megarl.learner.conversion.convert import convert
-from megarl.preflight.model import check_model, check_reference
+from megarl.loop.preflight.model import check_model, check_reference
 from megarl.types import UserError
 
 ROOT = Path(__file__).parents[2]

@@ -17,7 +17,7 @@ PROGRAM = """\
 import megarl
 from megarl.cli import main
 from megarl.config import load_config
-from megarl.preflight import check_run
+from megarl.loop.preflight import check_run
 
 print(megarl.__file__)
 main(["init", "quickstart"])
@@ -40,7 +40,7 @@ def test_the_wheel_has_configs_model_and_tools_and_checks_the_quick_start_from_a
     assert "megarl = megarl.__main__:main" in entry_points.read_text().splitlines()
     assert {f"megarl/configs/{file.name}" for file in (ROOT / "configs").iterdir()} <= names
     assert {"megarl/commands/convert.py", "megarl/data/base_model/model.safetensors"} <= names
-    assert "megarl/report/browser/page.js" in names
+    assert "megarl/commands/report/browser/page.js" in names
     assert {"megarl/locks/verifiers.lock", "megarl/locks/reasoning-gym.lock"} <= names
 
     command, environment = [sys.executable, "-P", "-c", PROGRAM], os.environ | {"PYTHONPATH": str(installed)}

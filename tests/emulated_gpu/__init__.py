@@ -68,7 +68,7 @@ def install(values: bool = True, alone: bool = False) -> None:
 
 def without_kernel_check() -> None:
     """Let every kernel and gradient pass its start-up check, which has nothing to compare without values."""
-    from megarl.learner import gradient_check, safe_kernels
+    from megarl.learner.checks import gradient_check, safe_kernels
 
     gradient_check._confirm = lambda *_: None
     gradient_check._Loss.missing_gradient = lambda _: {}

@@ -34,7 +34,7 @@ FUNCTIONS = {  # file -> a pattern for the names of its GPU-only functions
     "learner/mesh.py": "device_index|check_devices",
     "ops/kernels.py": "logit_stats|merge_stats|logit_grad|policy_epilogue|_or",
     "ops/tuning.py": "tuned|_device_name",
-    "rehearsal/meter.py": "_in_use",
+    "commands/rehearsal/meter.py": "_in_use",
     "runtime/compile_caches.py": "local_caches",
     "rollout/engines/engine.py": "engine_gpus|ranks_here",
     "config/quantization.py": ".*",

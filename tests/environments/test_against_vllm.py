@@ -20,7 +20,7 @@ from drawn_requests import AGENTS, FUNCTIONS, MODES, TEXTS
 from served_episodes import ASKED, Served
 from vision_models import QWEN_TOKENS, TILE_TOKENS, TORCHVISION, make_vision_model
 
-from megarl.data.tokenizer import load_tokenizer
+from megarl.data.chat.tokenizer import load_tokenizer
 from megarl.environments import chat_endpoint
 
 pytestmark = [pytest.mark.processes, pytest.mark.full, pytest.mark.skipif(not IN_TRL.is_dir(), reason="make trl")]

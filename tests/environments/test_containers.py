@@ -25,7 +25,7 @@ from whole_runs import train
 from megarl.commands import doctor
 from megarl.data.tasks import load_tasks
 from megarl.environments.messages import ReadRequest
-from megarl.preflight.data import check_services
+from megarl.loop.preflight.data import check_services
 from megarl.types import UserError
 
 pytestmark = [pytest.mark.processes, pytest.mark.full, NEEDS]

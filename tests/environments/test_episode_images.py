@@ -10,19 +10,19 @@ from pictures import pixels, png, with_patches
 from scripted_episodes import ScriptedPool, answer, call, config_in, in_turns, results_of
 
 from megarl.batch import Credit
-from megarl.data.batches.batching import Rules, make_plan
-from megarl.data.batches.image_tokens import ImageTokens
-from megarl.data.batches.packing import segments_of
-from megarl.data.batches.samples import SelectedSamples
+from megarl.batches.batching import Rules, make_plan
+from megarl.batches.image_tokens import ImageTokens
+from megarl.batches.packing import segments_of
+from megarl.batches.samples import SelectedSamples
+from megarl.data.chat.tokenizer import load_tokenizer
 from megarl.data.prompts import load_prompts
 from megarl.data.tasks import load_tasks
-from megarl.data.tokenizer import load_tokenizer
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.journal import Journal
 from megarl.rollout.multi_turn.episodes import Episodes
-from megarl.runtime.harmful import Harmful
-from megarl.runtime.terminal import HarmfulFinding, accepting
+from megarl.runtime.messages.harmful import Harmful
+from megarl.runtime.messages.terminal import HarmfulFinding, accepting
 from megarl.types import SampleGroup
 
 pytestmark = pytest.mark.processes

@@ -10,9 +10,9 @@ import pytest
 from scripted_episodes import answer, call, config_in, in_turns, play, playing, results_of
 from waiting import wait_until
 
-from megarl.preflight.environment import check_episodes
+from megarl.loop.preflight.environment import check_episodes
 from megarl.rollout.multi_turn import processes
-from megarl.runtime.terminal import findings_of
+from megarl.runtime.messages.terminal import findings_of
 from megarl.types import UserError
 
 pytestmark = pytest.mark.processes

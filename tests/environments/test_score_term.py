@@ -8,14 +8,14 @@ import pytest
 from scripted_episodes import answer, config_in, play
 
 from megarl.config import parse_config
+from megarl.data.chat.tokenizer import load_tokenizer
 from megarl.data.prompts import load_prompts
-from megarl.data.tokenizer import load_tokenizer
+from megarl.loop.preflight.environment import check_episodes
 from megarl.monitoring.reward_alarms import Alarm
-from megarl.preflight.environment import check_episodes
 from megarl.rollout.decoding import Reader
 from megarl.rollout.grading import Grading
 from megarl.rollout.task import reward_pool
-from megarl.runtime.terminal import HarmfulFinding, findings_of
+from megarl.runtime.messages.terminal import HarmfulFinding, findings_of
 from megarl.types import UserError
 
 pytestmark = pytest.mark.processes

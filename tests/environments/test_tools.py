@@ -14,8 +14,8 @@ from whole_runs import train
 
 from megarl.data.tasks import load_tasks
 from megarl.grammar_masks import packed
-from megarl.preflight.environment import check_episodes
-from megarl.runtime.terminal import HarmfulFinding, findings_of
+from megarl.loop.preflight.environment import check_episodes
+from megarl.runtime.messages.terminal import HarmfulFinding, findings_of
 from megarl.types import ServiceDown, UserError
 
 pytestmark = pytest.mark.processes

@@ -17,7 +17,7 @@ from whole_runs import train
 
 from megarl.config import parse_config
 from megarl.data.tasks import load_tasks
-from megarl.preflight.data import check_services
+from megarl.loop.preflight.data import check_services
 from megarl.types import UserError
 
 PYTHON = Path(sys.prefix, "verifiers/bin/python")

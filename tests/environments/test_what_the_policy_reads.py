@@ -3,7 +3,7 @@
 import pytest
 from scripted_episodes import answer, call, config_in, in_turns, play, results_of
 
-from megarl.runtime.secrets import Secrets, redacted
+from megarl.runtime.messages.secrets import Secrets, redacted
 
 GAME = """
 async def play(episode):

@@ -21,7 +21,7 @@ from vision_models import make_vision_model, with_pictures
 from generated import user_code
 from generated.factors import BASE
 from megarl.config.shipped import BUILT_IN_MODEL
-from megarl.data import arithmetic
+from megarl.data.generators import arithmetic
 
 ENDS = [1, 28, 29, 30, 31]  # several, so that a random model ends most responses, at any length
 CHAT = (

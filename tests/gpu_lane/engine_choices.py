@@ -239,13 +239,13 @@ def ask(case):
     """Return what megarl says about a case before the start and, unless it refuses it, what vLLM chooses."""
     from megarl.config import load_config
     from megarl.config.quantization import check_shapes
+    from megarl.loop.preflight.drafter import check_drafter
     from megarl.models.decode_context import check_decode_context
     from megarl.models.family import architecture, read_hf_config
-    from megarl.preflight.drafter import check_drafter
     from megarl.rollout.engines.adapters import adapter_options, check_adapters, policy_manifest
     from megarl.rollout.engines.engine import engine_environment
     from megarl.rollout.engines.options import check_engine_options, engine_options
-    from megarl.runtime.terminal import findings_of
+    from megarl.runtime.messages.terminal import findings_of
     from megarl.types import UserError
 
     name, *words = case.split()

@@ -29,7 +29,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from megarl.batch import build_demonstration_batch
 from megarl.config import load_config
-from megarl.data.image_processor import image_processor
+from megarl.data.chat.image_processor import image_processor
 from megarl.data.images import ImageStore
 from megarl.models.family import read_hf_config, rotary
 from megarl.planner.sync_time import sync_plan

@@ -11,7 +11,7 @@ import torch
 import work_table
 
 from megarl.batch import Credit
-from megarl.data.batches.samples import SelectedSamples
+from megarl.batches.samples import SelectedSamples
 from megarl.models.family import read_hf_config
 from megarl.runtime.memory import GIB
 from megarl.types import Prompt, Sample, SampleGroup

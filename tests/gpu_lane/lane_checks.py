@@ -18,8 +18,8 @@ from fp8_reference import EXPERT, median_error
 from lane_cases import AS_TRANSFORMERS, BF16, OF_TRANSFORMERS, Case
 from lane_gradients import make_learner, measure, the_batch
 
+from megarl.batches import recurrent_paths
 from megarl.config.attention import OWN_BACKENDS
-from megarl.data.batches import recurrent_paths
 from megarl.learner import passes
 from megarl.learner.checkpoints.checkpoint import CheckpointStore
 from megarl.learner.mesh import Mesh

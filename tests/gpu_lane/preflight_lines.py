@@ -12,9 +12,9 @@ from unittest.mock import patch
 from emulated_gpu import runtime
 
 from megarl.config import load_config
-from megarl.preflight import check_gpu_memory, check_machine, check_model, check_state_blocks
-from megarl.preflight.machine import check_precision
-from megarl.runtime.terminal import findings_of
+from megarl.loop.preflight import check_gpu_memory, check_machine, check_model, check_state_blocks
+from megarl.loop.preflight.machine import check_precision
+from megarl.runtime.messages.terminal import findings_of
 from megarl.types import UserError
 
 

@@ -18,7 +18,7 @@ from test_speculation import BINS, p_value
 from tiny_drafters import DRAFTS, PROMPT, built_in_policy, replayed_length
 from whole_runs import megarl
 
-from megarl.data.arithmetic import tokenizer
+from megarl.data.generators.arithmetic import tokenizer
 
 pytestmark = [pytest.mark.processes, pytest.mark.full]
 HERE = Path(__file__).parent

@@ -4,7 +4,7 @@ import emulated_gpu
 import pytest
 
 from megarl.commands import doctor_parts
-from megarl.run.health import fault_of_node
+from megarl.run.supervision.health import fault_of_node
 
 pytestmark = [pytest.mark.processes, pytest.mark.full]
 
@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.full]
 def test_a_node_is_healthy_while_it_has_all_its_gpus(emulated, tmp_path, monkeypatch):
     for name, value in emulated_gpu.node(2, tmp_path).items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr("megarl.run.health.RETRY_SECONDS", 0)
+    monkeypatch.setattr("megarl.run.supervision.health.RETRY_SECONDS", 0)
     assert fault_of_node(2, "") is None
     assert fault_of_node(3, "").endswith("only 2 of its 3 GPUs are usable")
 

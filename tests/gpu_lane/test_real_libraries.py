@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from megarl.runtime.known_defects import SOUND_CUBLAS
-from megarl.runtime.versions import LIBRARIES
+from megarl.runtime.libraries.known_defects import SOUND_CUBLAS
+from megarl.runtime.libraries.versions import LIBRARIES
 
 pytestmark = [pytest.mark.processes, pytest.mark.current]
 ROOT = Path(__file__).parents[2]

@@ -53,7 +53,7 @@ def counted(update, total=MICRO_BATCHES):
 
 def _megarl(config, rank):
     """Also return the cu_seqlens of a micro-batch."""
-    from megarl.data.batches.packing import lay_out
+    from megarl.batches.packing import lay_out
     from megarl.learner import scatter
     from megarl.learner.learner import Learner
     from megarl.learner.mesh import Mesh

@@ -15,7 +15,7 @@ from small_runs import metrics_of
 from waiting import wait_until
 
 from megarl.run.attempts import read_attempts
-from megarl.run.restarts import UNAVAILABLE
+from megarl.run.supervision.restarts import UNAVAILABLE
 
 pytestmark = [pytest.mark.processes, pytest.mark.full, NEEDS]
 SFT = """

@@ -19,7 +19,7 @@ from safetensors.torch import load_file
 from small_runs import metrics_of, write_config
 from waiting import wait_until
 
-from megarl.data import arithmetic
+from megarl.data.generators import arithmetic
 
 pytestmark = pytest.mark.processes
 

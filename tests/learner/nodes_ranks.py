@@ -11,9 +11,9 @@ import torch.distributed as dist
 from layout_ranks import Layout, config_for
 from stranger import Marker
 
-from megarl.learner import nodes
+from megarl.learner.checks import nodes
+from megarl.learner.checks.nodes import check_ranks
 from megarl.learner.mesh import Mesh
-from megarl.learner.nodes import check_ranks
 from megarl.runtime.distributed import authentication
 from megarl.types import UserError
 

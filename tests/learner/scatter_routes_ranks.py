@@ -7,9 +7,9 @@ import torch
 from test_rollout_routing_replay import random_groups
 
 from megarl.batch import Credit
+from megarl.batches.batching import Rules, make_plan
+from megarl.batches.samples import SelectedSamples
 from megarl.config import LearnerConfig
-from megarl.data.batches.batching import Rules, make_plan
-from megarl.data.batches.samples import SelectedSamples
 from megarl.learner import scatter_routes
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import build_model, transformer_config

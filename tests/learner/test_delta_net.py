@@ -18,11 +18,11 @@ from megarl.learner import megatron_patches
 from megarl.learner.conversion.compare import _hidden
 from megarl.learner.conversion.convert import convert
 from megarl.learner.families import builder_of
+from megarl.loop.preflight import check_model
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles, save_hf_model
 from megarl.models.weights import to_store
 from megarl.planner.memory import cached_per_sequence
-from megarl.preflight import check_model
 from megarl.types import UserError
 
 

@@ -11,12 +11,12 @@ from test_lora import mesh as mesh
 
 from megarl.config import Config, LoraConfig, parse_config
 from megarl.learner.scatter import scatter
+from megarl.loop.preflight import check_model
 from megarl.models.adapters import is_of_expert
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles
-from megarl.preflight import check_model
 from megarl.rollout.engines import adapters as engine_adapters
-from megarl.runtime.terminal import findings_of
+from megarl.runtime.messages.terminal import findings_of
 from megarl.types import UserError
 
 LORA = LoraConfig(rank=5, alpha=6, targets=["experts"], expert_rank=3)

@@ -13,9 +13,9 @@ from megarl.config import LearnerConfig, LoraConfig
 from megarl.config.attention import Kernels, missing_kernel
 from megarl.learner.learner import Learner
 from megarl.learner.modules import packed
+from megarl.loop.preflight.model import check_model
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.peft import PeftAdapter
-from megarl.preflight.model import check_model
 from megarl.rewards.choices import stated_answer
 from megarl.rewards.code.program import program_in
 from megarl.types import UserError

@@ -7,9 +7,9 @@ import torch
 import torch.nn.functional as F
 
 from megarl.config import load_config
-from megarl.learner.gradient_check import Ratio, _shows_gross_error, check_gradient
+from megarl.learner.checks.gradient_check import Ratio, _shows_gross_error, check_gradient
+from megarl.learner.checks.parameter_groups import ParameterGroup
 from megarl.learner.learner import Learner
-from megarl.learner.parameter_groups import ParameterGroup
 from megarl.loop.self_check import trial_texts
 from megarl.models.family import read_hf_config
 from megarl.run.models import with_models

@@ -16,7 +16,7 @@ from megarl.learner.learner import Learner
 from megarl.learner.model import check_options, transformer_config
 from megarl.learner.pass_through import CLASSES, OWNED, REVIEWED, defaults_of, megatron_config
 from megarl.models.family import read_hf_config
-from megarl.runtime.terminal import findings_of
+from megarl.runtime.messages.terminal import findings_of
 from megarl.types import UserError
 
 ALONE = ["learner.world_size=1", "learner.tensor_model_parallel_size=1"]

@@ -18,20 +18,20 @@ from whole_runs import megarl, train
 
 from megarl.commands import init
 from megarl.config import dump_config, load_config, parse_config, yaml12
-from megarl.data.tokenizer import policy_tokenizer
+from megarl.data.chat.tokenizer import policy_tokenizer
 from megarl.learner.conversion.convert import convert
 from megarl.learner.learner import Learner
+from megarl.loop.preflight import check_model
 from megarl.models.adapters import factor_name
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.find_model import base_folder, published_name
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.storage.peft import PeftAdapter
-from megarl.preflight import check_model
 from megarl.rollout.engines.adapters import policy_manifest, serving_adapter, stored_policy
 from megarl.run.export_files import policy_files
 from megarl.run.models import with_models
-from megarl.runtime.harmful import Harmful
-from megarl.runtime.terminal import HarmfulFinding, accepting
+from megarl.runtime.messages.harmful import Harmful
+from megarl.runtime.messages.terminal import HarmfulFinding, accepting
 from megarl.types import UserError
 
 TEMPLATE = "{{ messages[0].content }}"

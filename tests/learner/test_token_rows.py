@@ -12,12 +12,12 @@ from whole_runs import train
 
 from megarl.config import dump_config, load_config, yaml12
 from megarl.learner.conversion.convert import convert
+from megarl.loop.preflight import check_run
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.storage.weight_files import EMBEDDING, HEAD
-from megarl.preflight import check_run
 from megarl.run.models import with_models
 from megarl.run.prompt_settings import with_prompt_settings
-from megarl.runtime.formats import migrate_config
+from megarl.runtime.storage.formats import migrate_config
 from megarl.types import UserError
 
 PIPELINE = "learner.pipeline_model_parallel_size=2"

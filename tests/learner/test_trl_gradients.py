@@ -19,9 +19,9 @@ from layout_ranks import gradients_of
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from megarl.algorithms.credit import credit_groups
+from megarl.batches.samples import SelectedSamples
 from megarl.config import parse_config
-from megarl.data import arithmetic
-from megarl.data.batches.samples import SelectedSamples
+from megarl.data.generators import arithmetic
 from megarl.learner.learner import Learner
 from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config

@@ -7,8 +7,8 @@ import torch
 import torch.nn.functional as F
 from torch.nn.attention import varlen
 
-from megarl.data.batches.packing import segment_positions
-from megarl.data.batches.prefix_tree import KEYS_PER_TOKEN
+from megarl.batches.packing import segment_positions
+from megarl.batches.prefix_tree import KEYS_PER_TOKEN
 from megarl.learner.modules.layers import RotaryAttention
 from megarl.learner.modules.packed import PackedSequences
 from megarl.learner.modules.varlen import flash_attention

@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from megarl.migration.reading import overridden, read
+from megarl.commands.migration.reading import overridden, read
 from megarl.types import UserError
 
 

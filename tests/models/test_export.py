@@ -14,8 +14,8 @@ from tiny_models import make_model
 from transformers import AutoModelForCausalLM, GenerationConfig
 
 from megarl.config import DataConfig
-from megarl.data.tokenizer import load_tokenizer
-from megarl.data.turn_frame import ends_of_turn
+from megarl.data.chat.tokenizer import load_tokenizer
+from megarl.data.chat.turn_frame import ends_of_turn
 from megarl.models.family import FAMILIES, architecture, read_hf_config
 from megarl.models.storage.hugging_face import (
     EMBEDDING,

@@ -17,8 +17,9 @@ from safetensors.torch import load_file, save_file
 from tokenizers import Regex, Tokenizer, pre_tokenizers
 
 from megarl.config import parse_config
-from megarl.data.tiktoken_model import convert_tokenizer
-from megarl.data.tokenizer import load_tokenizer
+from megarl.data.chat.tiktoken_model import convert_tokenizer
+from megarl.data.chat.tokenizer import load_tokenizer
+from megarl.loop.preflight.model import check_model
 from megarl.models.family import FAMILIES, architecture, read_hf_config
 from megarl.models.storage.dequantize import dequantize
 from megarl.models.storage.hugging_face import HuggingFaceFiles, copy_model_files, save_hf_model
@@ -26,7 +27,6 @@ from megarl.models.vision import check_encoder
 from megarl.models.weights import manifest
 from megarl.models.wrappers import WRAPPERS
 from megarl.planner.memory import parameters
-from megarl.preflight.model import check_model
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.types import UserError

@@ -6,12 +6,12 @@ import re
 import pytest
 from whole_runs import megarl
 
+from megarl.commands.report.status import show_status
 from megarl.config import load_config
 from megarl.monitoring.logger import RunLog
-from megarl.report.status import show_status
-from megarl.runtime.guarded_folders import storage_policy
-from megarl.runtime.log import ADVICE, LOG_FILE, alarm
-from megarl.runtime.terminal import note, warn, warn_once
+from megarl.runtime.messages.log import ADVICE, LOG_FILE, alarm
+from megarl.runtime.messages.terminal import note, warn, warn_once
+from megarl.runtime.storage.guarded_folders import storage_policy
 
 EVALUATION = {"eval/prompts": 8, "eval/avg@8": 0.25, "eval/pass@8": 0.5, "eval/score": 0.25, "eval/aime/avg@8": 0.125}
 
@@ -48,7 +48,7 @@ def test_the_file_has_the_checks_warnings_and_continues_after_a_restart(tmp_path
 
 def test_another_commit_of_megarl_raises_the_alarm_of_changed_packages(tmp_path, monkeypatch, capsys):
     for start, commit in enumerate(("1a2b", "1a2b", "3c4d")):
-        monkeypatch.setattr("megarl.runtime.versions._commit", lambda commit=commit: commit)
+        monkeypatch.setattr("megarl.runtime.libraries.versions._commit", lambda commit=commit: commit)
         with run_log(tmp_path, start=start):
             assert f'"megarl-commit": "{commit}"' in (tmp_path / "versions.json").read_text()
         assert ("alarm: packages have changed" in capsys.readouterr().out) == (commit == "3c4d")

@@ -15,9 +15,9 @@ from stored_evaluations import stored
 from waiting import wait_until
 
 from megarl.config import parse_config
+from megarl.loop.preflight.services import check_trackers
 from megarl.monitoring.logger import RunLog
 from megarl.monitoring.mlflow_run import import_mlflow
-from megarl.preflight.services import check_trackers
 from megarl.runtime.processes import kill_tree
 from megarl.types import UserError
 

@@ -7,7 +7,7 @@ import pytest
 
 from megarl.config import load_config
 from megarl.monitoring.stop_rules import StopRules
-from megarl.runtime.terminal import HarmfulFinding, accepting, findings_of
+from megarl.runtime.messages.terminal import HarmfulFinding, accepting, findings_of
 from megarl.study.config import load_study
 from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup
 

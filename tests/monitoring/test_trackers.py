@@ -19,8 +19,8 @@ from waiting import wait_until
 
 from megarl.config import parse_config
 from megarl.config.environment import EnvironmentConfig
+from megarl.loop.preflight.services import check_trackers
 from megarl.monitoring.logger import RunLog
-from megarl.preflight.services import check_trackers
 from megarl.types import Rollout, UserError
 
 STEPS = {

@@ -13,7 +13,7 @@ import torch
 import triton.language as tl
 from triton.runtime import driver
 
-from megarl.data.batches import recurrent_paths
+from megarl.batches import recurrent_paths
 from megarl.ops import delta_rule, mamba
 from megarl.ops.recurrent_tree import run_recurrent
 

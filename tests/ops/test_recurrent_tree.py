@@ -5,9 +5,9 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from megarl.data.batches import recurrent_paths
-from megarl.data.batches.prefix_tree import paths
-from megarl.data.batches.recurrent_paths import HANDOVER_TOKENS, convolution_paths, scan_paths
+from megarl.batches import recurrent_paths
+from megarl.batches.prefix_tree import paths
+from megarl.batches.recurrent_paths import HANDOVER_TOKENS, convolution_paths, scan_paths
 from megarl.learner.modules.packed import PackedSequences
 from megarl.ops import delta_rule, mamba
 from megarl.ops.recurrent_tree import run_recurrent

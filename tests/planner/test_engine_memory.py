@@ -11,9 +11,9 @@ from published_models import MODELS
 from sync_table import shipped
 
 from megarl.config import load_config
+from megarl.loop.preflight.memory import check_state_blocks
 from megarl.planner.ledger import ledger
 from megarl.planner.search import refusal_of
-from megarl.preflight.memory import check_state_blocks
 from megarl.resharding.layouts import engine_shards
 from megarl.types import UserError
 

@@ -18,11 +18,11 @@ from vision_models import make_vision_model
 import megarl
 from megarl.commands.api import launch
 from megarl.config import load_config
-from megarl.preflight import check_run
+from megarl.loop.preflight import check_run
 from megarl.run.models import with_models
-from megarl.runtime.harmful import Harmful
-from megarl.runtime.log import Severity
-from megarl.runtime.terminal import HarmfulFinding, accepting, findings_of, harmful, obeys_accept
+from megarl.runtime.messages.harmful import Harmful
+from megarl.runtime.messages.log import Severity
+from megarl.runtime.messages.terminal import HarmfulFinding, accepting, findings_of, harmful, obeys_accept
 from megarl.types import UserError
 
 PAGE = Path(__file__).parents[2] / "docs/troubleshooting.md"
@@ -511,7 +511,9 @@ def test_no_message_spells_out_its_own_class():
         f"{file.relative_to(package)}:{node.lineno}"
         for file in package.rglob("*.py")
         for node in ast.walk(ast.parse(file.read_text()))
-        if file != package / "runtime/log.py" and isinstance(node, ast.Constant) and isinstance(node.value, str)
+        if file != package / "runtime/messages/log.py"
+        and isinstance(node, ast.Constant)
+        and isinstance(node.value, str)
         if re.match(r"(megarl: )?(warning|(reward )?alarm): ", node.value)
     ]
     assert not spelled

@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from megarl.config import load_config
-from megarl.preflight import machine
-from megarl.runtime import known_defects
+from megarl.loop.preflight import machine
+from megarl.runtime.libraries import known_defects
 from megarl.types import UserError
 
 

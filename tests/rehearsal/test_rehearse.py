@@ -10,7 +10,7 @@ import sys
 import pytest
 from small_runs import rows_of
 
-from megarl.rehearsal.plan import PHASES
+from megarl.commands.rehearsal.plan import PHASES
 
 pytestmark = pytest.mark.processes
 SMALL = """quickstart schedule.prompts_per_step=4 schedule.samples_per_prompt=4 data.eval_limit=2

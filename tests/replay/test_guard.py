@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 from megarl.config import parse_config
-from megarl.learner.agreement import Probe
+from megarl.learner.checks.agreement import Probe
+from megarl.learner.checks.mismatch_limits import Mismatch, MismatchError, mismatch_limit
 from megarl.learner.learner import Learner
-from megarl.learner.mismatch_limits import Mismatch, MismatchError, mismatch_limit
 from megarl.loop.guard import EngineGuard, SuspectedMismatch
 from megarl.models.family import read_hf_config
 from megarl.models.weights import manifest

@@ -6,10 +6,10 @@ from collections import namedtuple
 import numpy as np
 import pytest
 
+from megarl.commands.replay.causes import causes_of, mismatch_by
+from megarl.commands.replay.page import page, section
+from megarl.commands.replay.results import Gradient, Replayed, Traced
 from megarl.config import parse_config
-from megarl.replay.causes import causes_of, mismatch_by
-from megarl.replay.page import page, section
-from megarl.replay.results import Gradient, Replayed, Traced
 from megarl.rollout.engines.messages import Request, Response
 from megarl.rollout.graded import read_graded, write_graded
 from megarl.rollout.journal import Journal

@@ -13,9 +13,9 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from megarl.config import parse_config
-from megarl.learner.agreement import Probe
+from megarl.learner.checks.agreement import Probe
+from megarl.learner.checks.mismatch_limits import MismatchError
 from megarl.learner.learner import Learner
-from megarl.learner.mismatch_limits import MismatchError
 from megarl.loop.guard import EngineGuard, SuspectedMismatch
 from megarl.models.family import read_hf_config
 from megarl.types import Prompt, Rollout, Sample, SampleGroup

@@ -5,7 +5,7 @@ import json
 import pytest
 from recorded_runs import record
 
-from megarl.report.status import read_status, show_status
+from megarl.commands.report.status import read_status, show_status
 from megarl.run import attempts
 from megarl.run.attempts import LAUNCHER, NO_RECORD, AttemptLog, note_failure, read_attempts
 

@@ -11,10 +11,10 @@ from recorded_runs import K, record
 from stored_evaluations import evaluated
 
 from megarl.cli import main
-from megarl.report import comparison
-from megarl.report.comparison import comparisons
-from megarl.report.held_out import add_intervals
-from megarl.report.runs import read_run
+from megarl.commands.report import comparison
+from megarl.commands.report.comparison import comparisons
+from megarl.commands.report.held_out import add_intervals
+from megarl.commands.report.runs import read_run
 from megarl.study.statistics import t_quantile
 from megarl.types import UserError
 

@@ -9,11 +9,11 @@ from browser import CHROMIUM
 from recorded_runs import STEP, make_group
 
 from megarl.cli import main
+from megarl.commands.report.runs import read_run
+from megarl.commands.report.samples import choose_samples
 from megarl.config import parse_config
 from megarl.monitoring.logger import RunLog
 from megarl.monitoring.metrics import episode_metrics
-from megarl.report.runs import read_run
-from megarl.report.samples import choose_samples
 from megarl.samples.table import as_values, stored_samples
 from megarl.types import Rollout
 

@@ -7,11 +7,11 @@ import psutil
 import pytest
 from recorded_runs import K, record
 
-from megarl.report import held_out, samples
-from megarl.report.held_out import add_intervals
-from megarl.report.runs import read_run
-from megarl.report.sample_files import find_group, group_at
-from megarl.report.status import read_status
+from megarl.commands.report import held_out, samples
+from megarl.commands.report.held_out import add_intervals
+from megarl.commands.report.runs import read_run
+from megarl.commands.report.sample_files import find_group, group_at
+from megarl.commands.report.status import read_status
 from megarl.samples.reader import SampleFile
 
 PROMPTS = 40

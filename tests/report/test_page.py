@@ -11,13 +11,12 @@ from browser import CHROMIUM
 from recorded_runs import STEP, K, record
 
 from megarl.cli import main
-from megarl.commands import report as command
+from megarl.commands.report import command, samples
+from megarl.commands.report.charts import charts
+from megarl.commands.report.held_out import add_intervals
+from megarl.commands.report.runs import Run, read_run
 from megarl.monitoring.alarm_rules import RULES, alarms
 from megarl.monitoring.pass_at_k import estimate
-from megarl.report import samples
-from megarl.report.charts import charts
-from megarl.report.held_out import add_intervals
-from megarl.report.runs import Run, read_run
 from megarl.run.attempts import AttemptLog
 from megarl.types import UserError
 

@@ -10,12 +10,12 @@ from recorded_runs import STEP, make_group
 from transformers.image_utils import load_image
 
 from megarl.cli import main
+from megarl.commands.report import thumbnails
+from megarl.commands.report.runs import read_run
+from megarl.commands.report.samples import choose_samples
 from megarl.config import parse_config
 from megarl.data.images import ImageStore
 from megarl.monitoring.logger import RunLog
-from megarl.report import thumbnails
-from megarl.report.runs import read_run
-from megarl.report.samples import choose_samples
 from megarl.samples.table import stored_samples
 from megarl.types import Rollout
 

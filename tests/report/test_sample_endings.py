@@ -9,14 +9,14 @@ from browser import CHROMIUM
 from recorded_runs import STEP, make_group, write_evaluation
 
 from megarl.cli import main
+from megarl.commands.report.charts import charts
+from megarl.commands.report.runs import Run, read_run
+from megarl.commands.report.samples import choose_samples
 from megarl.config import parse_config
 from megarl.monitoring.alarm_rules import alarms
 from megarl.monitoring.episode_alarms import FailingCalls
 from megarl.monitoring.logger import RunLog
 from megarl.monitoring.metrics import episode_metrics, evaluation_metrics
-from megarl.report.charts import charts
-from megarl.report.runs import Run, read_run
-from megarl.report.samples import choose_samples
 from megarl.samples.reader import parse_line, run_file
 from megarl.types import RewardStatus, Rollout, SampleGroup
 

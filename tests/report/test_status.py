@@ -6,13 +6,13 @@ import os
 import pytest
 from recorded_runs import make_group
 
+from megarl.commands.report.status import read_status, show_status
 from megarl.config import load_config
 from megarl.monitoring.logger import RunLog
 from megarl.monitoring.metrics import evaluation_metrics
-from megarl.report.status import read_status, show_status
 from megarl.runtime.files import locked
-from megarl.runtime.log import CORRECTED, lasting_alarm
-from megarl.runtime.log import alarm as passing_alarm
+from megarl.runtime.messages.log import CORRECTED, lasting_alarm
+from megarl.runtime.messages.log import alarm as passing_alarm
 from megarl.types import UserError
 
 STEPS = 6
@@ -36,7 +36,7 @@ def save(folder, step):
 
 
 def test_a_run_that_runs_says_how_far_it_is_and_is_left_alone(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("megarl.runtime.lease.BEAT_SECONDS", 1000)
+    monkeypatch.setattr("megarl.runtime.storage.lease.BEAT_SECONDS", 1000)
     record(tmp_path, 2)
     save(tmp_path, 1)
     with locked(tmp_path, "run.dir", "megarl train"):

@@ -22,10 +22,10 @@ from megarl.rollout.journal import record_of
 from megarl.rollout.selection import graded_copy
 from megarl.rollout.task import reward_pool
 from megarl.run.resume import check_run_folder
-from megarl.runtime.formats import migrate_config
+from megarl.runtime.storage.formats import migrate_config
 from megarl.samples.table import scored_as_a_whole, stored_samples
-from megarl.services.outages import is_of_infrastructure
 from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
+from megarl.workers.services.outages import is_of_infrastructure
 
 TOKENS = np.ones(2, np.int32)
 PROMPT = Prompt("p", "1+1=", TOKENS, "2", "set")

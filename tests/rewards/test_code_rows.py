@@ -21,7 +21,7 @@ from megarl.config import load_config, parse_config
 from megarl.config.reward import CodeConfig
 from megarl.data.problems import Problem, Problems
 from megarl.data.tasks import load_tasks
-from megarl.preflight import check_reward
+from megarl.loop.preflight import check_reward
 from megarl.rewards.code import program_in, scorer
 from megarl.rewards.code.cases import tests_of as read_tests
 from megarl.rewards.code.compare import prints, returns
@@ -30,8 +30,8 @@ from megarl.rewards.pool import Group
 from megarl.rewards.scoring import Batch, Completion
 from megarl.rollout.source import _with_skipped
 from megarl.rollout.task import reward_pool
-from megarl.runtime.harmful import Harmful
-from megarl.runtime.terminal import HarmfulFinding, accepting, findings_of
+from megarl.runtime.messages.harmful import Harmful
+from megarl.runtime.messages.terminal import HarmfulFinding, accepting, findings_of
 
 pytestmark = [pytest.mark.processes, pytest.mark.needs("bwrap")]
 

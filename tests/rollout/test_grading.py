@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from megarl.config import parse_config
-from megarl.data import arithmetic
+from megarl.data.generators import arithmetic
 from megarl.rewards.pool import RewardPool
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Response

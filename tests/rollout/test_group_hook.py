@@ -10,18 +10,18 @@ import pytest
 from test_rounds import Steps, letters
 from test_selection import config_of, folder, function, prompt, sample  # noqa: F401, the fixture
 
-from megarl.data.batches.batching import Rules, make_plan
-from megarl.data.batches.samples import SelectedSamples
-from megarl.data.tokenizer import load_tokenizer
+from megarl.batches.batching import Rules, make_plan
+from megarl.batches.samples import SelectedSamples
+from megarl.data.chat.tokenizer import load_tokenizer
+from megarl.loop.preflight.functions import try_functions
 from megarl.monitoring.metrics import added_metrics, sample_metrics
 from megarl.planner.step_time import Lengths, sampled_responses
-from megarl.preflight.functions import try_functions
 from megarl.rollout.callbacks import Callbacks, RunControl
 from megarl.rollout.group_hook import GroupHook
 from megarl.rollout.rounds import sample_step
 from megarl.rollout.selection import credit_step
-from megarl.runtime.harmful import Harmful
-from megarl.runtime.terminal import HarmfulFinding, accepting
+from megarl.runtime.messages.harmful import Harmful
+from megarl.runtime.messages.terminal import HarmfulFinding, accepting
 from megarl.types import RewardStatus, Rollout, SampleGroup, UserError
 
 DATA = {"train": "arithmetic", "chat_template": False, "prompt_template": "{problem}", "system_prompt": None}

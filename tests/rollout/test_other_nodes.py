@@ -13,7 +13,7 @@ from scripted_episodes import ScriptedPool
 from waiting import wait_until
 
 from megarl.config import parse_config
-from megarl.data import arithmetic
+from megarl.data.generators import arithmetic
 from megarl.rewards.pool import RewardPool
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Sampling

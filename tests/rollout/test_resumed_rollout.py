@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from megarl.config import parse_config
+from megarl.data.chat.tokenizer import load_tokenizer
 from megarl.data.prompts import load_prompts
-from megarl.data.tokenizer import load_tokenizer
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest

@@ -17,14 +17,14 @@ from megarl.config import parse_config
 from megarl.config.shipped import BUILT_IN_MODEL
 from megarl.data.loading import load_problems
 from megarl.data.prompts import load_prompts
-from megarl.preflight.functions import try_functions
-from megarl.preflight.model import check_model
-from megarl.preflight.teacher_prompts import check_teacher_template
+from megarl.loop.preflight.functions import try_functions
+from megarl.loop.preflight.model import check_model
+from megarl.loop.preflight.teacher_prompts import check_teacher_template
 from megarl.rewards.pool import RewardPool
 from megarl.rollout.graded import files_of, read_graded, write_graded
 from megarl.rollout.teacher.prompts import TeacherPrompts, teacher_metrics
 from megarl.rollout.teacher.served import Teacher, check_teacher
-from megarl.runtime.terminal import HarmfulFinding
+from megarl.runtime.messages.terminal import HarmfulFinding
 from megarl.types import Prompt, Rollout, SampleGroup, UserError
 
 BYTES = ByT5Tokenizer()  # it can write any text

@@ -11,15 +11,16 @@ import pytest
 
 from megarl.config import load_config
 from megarl.config.shipped import BUILT_IN_MODEL
-from megarl.data import prompt_checks, prompts
-from megarl.data.demonstrations import Demonstrations
+from megarl.data import prompts
+from megarl.data.chat.tokenizer import policy_tokenizer
+from megarl.data.checks import prompt_checks
 from megarl.data.origins import commit_key, source_key
-from megarl.data.tokenizer import policy_tokenizer
-from megarl.preflight import check_run
+from megarl.data.sft.demonstrations import Demonstrations
+from megarl.loop.preflight import check_run
 from megarl.run import data_check
 from megarl.run.resume import run_folder
-from megarl.runtime.log import forget_messages
-from megarl.runtime.terminal import findings_of
+from megarl.runtime.messages.log import forget_messages
+from megarl.runtime.messages.terminal import findings_of
 
 KEPT = Path("run", data_check.FILE)
 ROWS = [{"question": f"{number}+1=", "answer": str(number + 1)} for number in range(100)]

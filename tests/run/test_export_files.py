@@ -9,9 +9,9 @@ from pictures import with_patches, with_tiles
 from transformers import AutoTokenizer, GenerationConfig, ProcessorMixin
 
 from megarl.config import parse_config
-from megarl.data.image_processor import image_processor
-from megarl.data.templates import CLOCK, QUESTION, TOOL, template_defaults
-from megarl.data.turn_frame import ends_of_turn
+from megarl.data.chat.image_processor import image_processor
+from megarl.data.chat.templates import CLOCK, QUESTION, TOOL, template_defaults
+from megarl.data.chat.turn_frame import ends_of_turn
 from megarl.rollout.decoding import Reader
 from megarl.rollout.multi_turn.parsing import Parser
 from megarl.run.export_files import policy_files, with_defaults

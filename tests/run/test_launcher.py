@@ -8,7 +8,7 @@ from advised import alternatives
 
 from megarl.config import LearnerConfig, load_config
 from megarl.run.launcher import rank_count, rank_environment
-from megarl.run.torchrun import RankLogs, first_cause
+from megarl.run.supervision.torchrun import RankLogs, first_cause
 from megarl.types import UserError
 
 
@@ -81,6 +81,6 @@ def test_nccl_stays_on_loopback_unless_engines_are_on_ray(placement, interfaces,
     from megarl.run.launcher import launch
 
     monkeypatch.setattr("os.environ", environment := {})
-    monkeypatch.setattr("megarl.run.torchrun.run_ranks", lambda *_: None)
+    monkeypatch.setattr("megarl.run.supervision.torchrun.run_ranks", lambda *_: None)
     launch(load_config("quickstart", [f"run.dir={tmp_path}", f"rollout.placement={placement}"]), [], None)
     assert environment["NCCL_SOCKET_IFNAME"] == interfaces

@@ -21,7 +21,7 @@ from megarl.run.mirror.fetch import check_mirror, fetch_run
 from megarl.run.mirror.upload import Mirror
 from megarl.run.privacy import config_record
 from megarl.run.resume import set_aside
-from megarl.runtime.log import forget_messages, is_alarm
+from megarl.runtime.messages.log import forget_messages, is_alarm
 from megarl.study.config import load_study
 from megarl.types import ServiceDown, UserError
 

@@ -9,10 +9,10 @@ from small_runs import write_config
 from whole_runs import megarl, train
 
 from megarl.config import dump_config, parse_config, yaml12
-from megarl.preflight.services import check_secrets
+from megarl.loop.preflight.services import check_secrets
 from megarl.run.privacy import config_record, keep_private, remove_secrets
 from megarl.run.resume import differing
-from megarl.runtime.formats import KEY as FORMAT
+from megarl.runtime.storage.formats import KEY as FORMAT
 from megarl.study.config import load_study
 from megarl.study.runner import run_study
 from megarl.types import UserError

@@ -10,7 +10,7 @@ from tiny_models import make_model
 from megarl.commands.api import launch
 from megarl.config import dump_config, load_config
 from megarl.data.tasks import load_tasks
-from megarl.preflight import check_run
+from megarl.loop.preflight import check_run
 from megarl.run.prompt_settings import with_prompt_settings
 from megarl.run.resume import run_folder
 from megarl.types import UserError

@@ -13,9 +13,9 @@ import builtins, errno, os, sys, time
 from pathlib import Path
 from megarl import sft
 from megarl.config import parse_config
-from megarl.runtime import storage
+from megarl.runtime.storage import io_errors
 
-storage.RETRY_SECONDS, failed = 2.0, []
+io_errors.RETRY_SECONDS, failed = 2.0, []
 
 def fail(event, arguments):
     path = str(arguments[0]) if event in ("open", "os.mkdir", "os.listdir", "os.scandir") else ""

@@ -5,15 +5,15 @@ import time
 
 import pytest
 
-from megarl.learner.mismatch_limits import MismatchError
+from megarl.learner.checks.mismatch_limits import MismatchError
 from megarl.learner.trainable import Diverged
 from megarl.monitoring.alarms import Spike
 from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferError, WrongWeights
-from megarl.run.health import fault_of_node
-from megarl.run.node_ranks import first_cause
-from megarl.run.restarts import UNAVAILABLE, Restarts
 from megarl.run.stopping import END_TIME
-from megarl.run.suspects import Suspects
+from megarl.run.supervision.health import fault_of_node
+from megarl.run.supervision.node_ranks import first_cause
+from megarl.run.supervision.restarts import UNAVAILABLE, Restarts
+from megarl.run.supervision.suspects import Suspects
 from megarl.runtime.distributed.outcomes import OUTCOMES, Outcome, read_outcomes
 from megarl.runtime.distributed.rank import LOST_A_RANK, RanksMissing, report_error
 from megarl.types import UserError
@@ -99,7 +99,7 @@ def test_a_rank_tells_whether_its_error_rules_out_a_restart(error, is_final, tmp
 @pytest.mark.processes
 def test_a_node_that_has_lost_a_gpu_fails_its_health_check(monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
-    monkeypatch.setattr("megarl.run.health.RETRY_SECONDS", 0)
+    monkeypatch.setattr("megarl.run.supervision.health.RETRY_SECONDS", 0)
     assert fault_of_node(0, "true") is None
     assert fault_of_node(8, "") == "the check of its GPUs exited with 1: only 0 of its 8 GPUs are usable"
 

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from megarl.commands.report.status import read_status
 from megarl.config import dump_config, load_config
 from megarl.loop.job import Job
-from megarl.report.status import read_status
 from megarl.run.metrics_file import trained_steps
 
 START = {"step": 4, "eval/prompts": 8, "eval/avg@8": 0.9}

@@ -11,8 +11,8 @@ import torch
 from megarl.config.run import RunConfig
 from megarl.loop.job import _warn_of_far_checkpoint
 from megarl.run.stopping import SAVING, Interrupted, Reason, Stop, Stopped, calm_while_stopping, job_end, write_seconds
-from megarl.runtime.log import ADVICE, alarm, forget_messages, reworded
-from megarl.runtime.storage import StorageError
+from megarl.runtime.messages.log import ADVICE, alarm, forget_messages, reworded
+from megarl.runtime.storage.io_errors import StorageError
 from megarl.types import GuardError
 
 pytestmark = pytest.mark.processes

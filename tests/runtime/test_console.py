@@ -3,8 +3,8 @@
 from rich.table import Table
 from rich.text import Text
 
-from megarl.runtime.console import PlainConsole
 from megarl.runtime.distributed.rank import report_error
+from megarl.runtime.messages.console import PlainConsole
 
 ODD, SHOWN = "\x1b[31m14 :smile: [bold]\x9b\u202e", r"\x1b[31m14 :smile: [bold]\x9b\u202e"
 

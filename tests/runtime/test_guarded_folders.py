@@ -9,7 +9,7 @@ pytestmark = pytest.mark.processes
 PROGRAM = """
 import errno, os, pickle, sys
 from pathlib import Path
-from megarl.runtime import guarded_folders, storage
+from megarl.runtime.storage import guarded_folders, io_errors
 
 failures = int(sys.argv[1])
 
@@ -28,11 +28,11 @@ for name in ("run", "other"):
     Path(name, "file").touch()
 guarded_folders.guard(Path("run"))
 os.lstat, os.scandir, os.rename = failing(os.lstat, False), failing(os.scandir, False), failing(os.rename, True)
-storage.RETRY_SECONDS = 0.3
+io_errors.RETRY_SECONDS = 0.3
 guarded_folders.install()
 try:
     print(eval(sys.argv[2]))
-except storage.StorageError:
+except io_errors.StorageError:
     print("gave up")
 """
 

@@ -3,8 +3,8 @@
 import os
 import time
 
-from megarl.runtime import io_progress
-from megarl.runtime.io_progress import FIRST_BYTES, Pace, writes_are_progress
+from megarl.runtime.storage import io_progress
+from megarl.runtime.storage.io_progress import FIRST_BYTES, Pace, writes_are_progress
 
 
 def test_a_file_that_is_filled_is_progress_and_one_that_stands_still_is_not(tmp_path, monkeypatch):

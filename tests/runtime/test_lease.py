@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 from waiting import wait_until
 
-from megarl.runtime import holders, lease
 from megarl.runtime.files import holder, locked, write_whole
-from megarl.runtime.lease import LEASE, Superseded, fence
-from megarl.runtime.outputs import check_file_system, move_into, remove_own, scratch
+from megarl.runtime.storage import holders, lease
+from megarl.runtime.storage.lease import LEASE, Superseded, fence
+from megarl.runtime.storage.outputs import check_file_system, move_into, remove_own, scratch
 from megarl.types import UserError
 
 pytestmark = pytest.mark.processes
@@ -26,9 +26,9 @@ pytestmark = pytest.mark.processes
 HOLDER = """
 import fcntl, os, socket, sys
 from pathlib import Path
-from megarl.runtime import holders, lease
+from megarl.runtime.storage import holders, lease
 from megarl.runtime.files import locked
-from megarl.runtime.outputs import scratch
+from megarl.runtime.storage.outputs import scratch
 
 folder, host, boot, flock = sys.argv[1:]
 lease.BEAT_SECONDS = 0.02
@@ -267,7 +267,7 @@ def test_a_superseded_holder_publishes_and_deletes_nothing(run, tmp_path):
 
 def test_neither_an_outage_nor_late_heartbeats_stop_the_holder(run, tmp_path, watched, monkeypatch):
     monkeypatch.setattr(lease, "BEAT_SECONDS", 1000)
-    monkeypatch.setattr("megarl.runtime.storage.FIRST_PAUSE_SECONDS", 0)
+    monkeypatch.setattr("megarl.runtime.storage.io_errors.FIRST_PAUSE_SECONDS", 0)
     with locked(run, "run.dir", "a study"):
         os.utime(run / LEASE, (0, 0))
         errors, content = [errno.EIO, errno.ESTALE] * 100, lease._content

@@ -13,12 +13,12 @@ from packaging.requirements import Requirement
 from megarl import cli
 from megarl.commands import doctor
 from megarl.config import load_config
-from megarl.preflight.machine import check_packages
-from megarl.runtime.libraries import check_libraries
-from megarl.runtime.patches import change_of
+from megarl.loop.preflight.machine import check_packages
+from megarl.runtime.libraries.patches import change_of
+from megarl.runtime.libraries.supported import check_libraries
+from megarl.runtime.libraries.versions import LIBRARIES, imported_version, satisfies
+from megarl.runtime.messages.terminal import findings_of
 from megarl.runtime.processes import python_command, python_path
-from megarl.runtime.terminal import findings_of
-from megarl.runtime.versions import LIBRARIES, imported_version, satisfies
 from megarl.types import UserError
 
 ROOT = Path(__file__).parents[2]

@@ -12,9 +12,9 @@ from megarl.config import dump_config, load_config
 from megarl.run.eval_store import check_continues
 from megarl.run.resume import check_run_folder, check_unclaimed, recorded_config, run_folder
 from megarl.runtime.files import holder, locked, refusal, write_whole
-from megarl.runtime.outputs import check_new_folder, new_folder, remove_own, scratch
-from megarl.runtime.records import config_file, config_name
-from megarl.runtime.versions import package_versions
+from megarl.runtime.libraries.versions import package_versions
+from megarl.runtime.storage.outputs import check_new_folder, new_folder, remove_own, scratch
+from megarl.runtime.storage.records import config_file, config_name
 from megarl.types import UserError
 
 

@@ -10,9 +10,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from megarl.runtime import patch_targets, patches
-from megarl.runtime.patches import change_of, definition, expect, patch, patched
-from megarl.runtime.versions import LIBRARIES, imported_version, satisfies
+from megarl.runtime.libraries import patch_targets, patches
+from megarl.runtime.libraries.patches import change_of, definition, expect, patch, patched
+from megarl.runtime.libraries.versions import LIBRARIES, imported_version, satisfies
 from megarl.types import UserError
 
 REVIEWED = Path(__file__).with_name("reviewed_sources.json")

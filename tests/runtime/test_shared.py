@@ -6,8 +6,8 @@ import cached_names
 import pytest
 
 from megarl.run.resume import held_by
-from megarl.runtime import shared
-from megarl.runtime.shared import await_seen, catch_up, listing
+from megarl.runtime.storage import shared
+from megarl.runtime.storage.shared import await_seen, catch_up, listing
 
 
 @pytest.fixture

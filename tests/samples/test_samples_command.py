@@ -14,8 +14,8 @@ from stored_evaluations import evaluated, stored
 
 from megarl.cli import main
 from megarl.config import dump_config, parse_config
+from megarl.data.chat.templates import chat_of
 from megarl.data.loading import load_splits
-from megarl.data.templates import chat_of
 from megarl.samples import export
 from megarl.samples.reader import run_file
 from megarl.samples.table import StoredSample, as_line

@@ -5,19 +5,19 @@ import traceback
 
 import pytest
 
+from megarl.commands.report.runs import read_so_far
 from megarl.config import dump_config, parse_config, yaml12
 from megarl.config.overrides import apply_overrides
+from megarl.loop.preflight.services import check_secrets
 from megarl.plugins.calls import UserFunction
-from megarl.preflight.services import check_secrets
-from megarl.report.runs import read_so_far
 from megarl.run.export_files import policy_files
 from megarl.run.privacy import config_record
 from megarl.run.resume import differing
-from megarl.runtime.recorded_secrets import with_placeholders
-from megarl.runtime.secrets import public, with_variables
-from megarl.runtime.terminal import findings_of
-from megarl.services.model_server import ModelServer
+from megarl.runtime.messages.recorded_secrets import with_placeholders
+from megarl.runtime.messages.secrets import public, with_variables
+from megarl.runtime.messages.terminal import findings_of
 from megarl.types import UserError
+from megarl.workers.services.model_server import ModelServer
 
 KEY = "MadeUp1234567890madeUp12"
 NAMES = "api_key apiKey X-Api-Key OPENAI_API_KEY_2 key token hf_token judge_key password client_secret auth"

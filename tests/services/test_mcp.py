@@ -23,7 +23,7 @@ SETTINGS = {"url": None, "headers": {}, "command": None, "args": [], "env": {}, 
 
 @pytest.fixture(autouse=True)
 def quick_retries(monkeypatch):
-    monkeypatch.setattr("megarl.services.policy.RETRY_SECONDS", 0.001)
+    monkeypatch.setattr("megarl.workers.services.policy.RETRY_SECONDS", 0.001)
     monkeypatch.setenv("SEARCH_KEY", KEY)
 
 

@@ -16,8 +16,8 @@ from small_runs import metrics_of, rows_of, write_config
 from waiting import wait_until
 from whole_runs import megarl, train
 
-from megarl.report.status import read_status
-from megarl.services.waits import read_waits
+from megarl.commands.report.status import read_status
+from megarl.workers.services.waits import read_waits
 
 pytestmark = pytest.mark.processes
 

@@ -5,8 +5,8 @@ from urllib.parse import quote
 import pytest
 from generated.advice import KEYS
 
-from megarl.runtime.log import also_to, log
-from megarl.runtime.secrets import redacted
+from megarl.runtime.messages.log import also_to, log
+from megarl.runtime.messages.secrets import redacted
 
 KEY = "f3A9c0d17be24a6e8815Zq"  # made up, and without a well-known prefix
 

@@ -9,10 +9,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from megarl.services import pacing, policy
-from megarl.services.errors import CallFailed, Refused, failure_of, retry_after
-from megarl.services.policy import CALLER, HOPELESS, Caller, Service
 from megarl.types import ServiceDown
+from megarl.workers.services import pacing, policy
+from megarl.workers.services.errors import CallFailed, Refused, failure_of, retry_after
+from megarl.workers.services.policy import CALLER, HOPELESS, Caller, Service
 
 
 class Clock(selectors.DefaultSelector):

@@ -16,14 +16,14 @@ from pathlib import Path
 
 import safetensors.torch
 
-from megarl.runtime import storage
+from megarl.runtime.storage import io_errors
 
 FAULT = json.loads(os.environ["STORAGE_FAULT"])
 RUN, NOTES, PLACES = FAULT["run"], FAULT["notes"], {*FAULT["places"]}
 EVENTS = ("open", "os.rename", "os.mkdir", "os.remove", "os.rmdir", "os.listdir", "os.scandir", "os.link", "os.chmod")
-POLICY = ("runtime/storage.py", "runtime/guarded_folders.py")
+POLICY = ("runtime/storage/io_errors.py", "runtime/storage/guarded_folders.py")
 real_open, real_stat, seen = io.open, os.stat, set()
-storage.RETRY_SECONDS, storage.FIRST_PAUSE_SECONDS = FAULT["retry_seconds"], 0.01
+io_errors.RETRY_SECONDS, io_errors.FIRST_PAUSE_SECONDS = FAULT["retry_seconds"], 0.01
 
 
 def caller():

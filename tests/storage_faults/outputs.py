@@ -20,7 +20,7 @@ from safetensors.torch import load_file, save_file
 import megarl
 from megarl.config import LearnerConfig, parse_config
 from megarl.models.storage.hugging_face import export_model
-from megarl.runtime import storage
+from megarl.runtime.storage import io_errors
 
 LIBC, DISK, MODEL = ctypes.CDLL(None), Path("disk").absolute(), Path(megarl.__file__).parent / "data/base_model"
 OUT, WEIGHTS = DISK / "out", load_file(MODEL / "model.safetensors")
@@ -78,7 +78,7 @@ def dequantized():
 
 
 def tokenizer():
-    from megarl.data.tiktoken_model import convert_tokenizer
+    from megarl.data.chat.tiktoken_model import convert_tokenizer
 
     (DISK / "tiktoken.model").write_text("".join(f"{base64.b64encode(bytes([n])).decode()} {n}\n" for n in range(256)))
     (DISK / "code.py").write_text("class Own:\n    pat_str = '|'.join(['.'])\n")
@@ -88,7 +88,7 @@ def tokenizer():
 
 
 def prepared_data():
-    from megarl.commands.prepare_data import main
+    from megarl.commands.prepare_data.command import main
 
     Path("rows.jsonl").write_text("".join(f'{{"question": "{n}+1=", "answer": "{n + 1}"}}\n' for n in range(300)))
     return lambda: main(["rows.jsonl", "--out", f"{OUT}.jsonl", "--eval-fraction", "0.1"], "prepare-data")
@@ -132,6 +132,6 @@ def check(kind):
 
 
 if __name__ == "__main__":
-    storage.FIRST_PAUSE_SECONDS = 0.0
+    io_errors.FIRST_PAUSE_SECONDS = 0.0
     for kind in sys.argv[1:]:
         check(kind)

@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 from examples.mawps import problems, report, study
 from examples.mawps.problems import Problem
 from megarl.commands.api import launch
-from megarl.data import arithmetic
+from megarl.data.generators import arithmetic
 from megarl.run.metrics_file import read_metrics
 from megarl.types import UserError
 

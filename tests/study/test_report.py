@@ -7,7 +7,7 @@ import pytest
 from folders import finish, write_config
 
 from megarl.config import load_config
-from megarl.runtime.console import PlainConsole
+from megarl.runtime.messages.console import PlainConsole
 from megarl.study import plots
 from megarl.study.config import load_study
 from megarl.study.flops import Sizes, step_flops

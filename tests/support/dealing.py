@@ -4,8 +4,8 @@ import torch
 from torch import Tensor
 
 from megarl.batch import Batch
-from megarl.data.batches.batching import RankBatch, RankMinibatch, Rules, Update, make_plan
-from megarl.data.batches.packing import MicroBatch, lay_out, segment_positions
+from megarl.batches.batching import RankBatch, RankMinibatch, Rules, Update, make_plan
+from megarl.batches.packing import MicroBatch, lay_out, segment_positions
 from megarl.learner.learner import Learner
 from megarl.learner.scatter import scatter
 

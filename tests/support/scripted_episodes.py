@@ -10,9 +10,9 @@ from safetensors.torch import load_file, save_file
 from tiny_models import make_model
 
 from megarl.config import parse_config
+from megarl.data.chat.tokenizer import load_tokenizer
 from megarl.data.prompts import load_prompts
 from megarl.data.tasks import load_tasks
-from megarl.data.tokenizer import load_tokenizer
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Response, Sampling
 from megarl.rollout.multi_turn.episodes import Episodes

@@ -13,7 +13,7 @@ from torch import nn
 from transformers import AutoModelForCausalLM
 
 from megarl.config.shipped import BUILT_IN_MODEL
-from megarl.data.arithmetic import problems, tokenizer
+from megarl.data.generators.arithmetic import problems, tokenizer
 from megarl.models.family import architecture, read_hf_config
 
 DRAFTS, PROMPT, TOKENS = 4, 6, 24

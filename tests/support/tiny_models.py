@@ -44,7 +44,7 @@ def make_model(folder: Path, family: str, seed: int = 0, **changes: object) -> P
 def _save(folder: Path, model_type: str, seed: int, keys: dict[str, object]) -> None:
     from transformers import AutoConfig, AutoModelForCausalLM
 
-    from megarl.data import arithmetic
+    from megarl.data.generators import arithmetic
 
     torch.manual_seed(seed)
     model = AutoModelForCausalLM.from_config(AutoConfig.for_model(model_type, **deepcopy(keys)))

@@ -6,7 +6,7 @@ import numpy as np
 import torch
 
 from megarl.batch import Credit
-from megarl.data.batches.samples import SelectedSamples
+from megarl.batches.samples import SelectedSamples
 from megarl.types import Prompt, Sample, SampleGroup
 
 

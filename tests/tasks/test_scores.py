@@ -12,23 +12,23 @@ import pytest
 import torch
 
 from megarl.algorithms import Recipe, credit
+from megarl.commands.report.runs import Run
 from megarl.config import load_config
 from megarl.data.tasks import load_tasks
+from megarl.loop.preflight import check_reward
 from megarl.monitoring.alarm_rules import alarms
 from megarl.monitoring.eval_results import results
 from megarl.monitoring.logger import in_short
 from megarl.monitoring.metrics import evaluation_metrics
 from megarl.monitoring.reward_alarms import nothing_to_reward, score_warning
 from megarl.plugins.loader import terms
-from megarl.preflight import check_reward
-from megarl.report.runs import Run
 from megarl.rewards.pool import Group, RewardPool, Verdict
 from megarl.rewards.scoring import Completion
 from megarl.rewards.unscored import score_evaluation, score_unscored
 from megarl.run.retention import best_step
-from megarl.runtime import bounded_log
-from megarl.runtime.harmful import Harmful
-from megarl.runtime.terminal import accepting, findings_of
+from megarl.runtime.messages import bounded_log
+from megarl.runtime.messages.harmful import Harmful
+from megarl.runtime.messages.terminal import accepting, findings_of
 from megarl.samples.table import scored_as_a_whole, stored_samples
 from megarl.types import Prompt, RewardStatus, Sample, SampleGroup, UserError
 

@@ -9,14 +9,14 @@ import pytest
 from megarl.commands.api import launch
 from megarl.config import dump_config, load_config
 from megarl.config.scores import ignored_reward
+from megarl.data.chat.tokenizer import load_tokenizer
 from megarl.data.prompts import checked_prompts, prompt_texts
 from megarl.data.tasks import load_tasks
-from megarl.data.tokenizer import load_tokenizer
-from megarl.preflight import check_data
+from megarl.loop.preflight import check_data
 from megarl.run.epochs import counted_epochs
 from megarl.run.resume import CHANGEABLE, differing
-from megarl.runtime.harmful import Harmful
-from megarl.runtime.terminal import accepting, findings_of
+from megarl.runtime.messages.harmful import Harmful
+from megarl.runtime.messages.terminal import accepting, findings_of
 from megarl.types import UserError
 
 TASKS = """

@@ -21,9 +21,9 @@ from whole_runs import megarl, train
 
 from megarl.algorithms.distillation import top_k_kl
 from megarl.config import load_config
-from megarl.data.tokenizer import load_tokenizer
+from megarl.data.chat.tokenizer import load_tokenizer
 from megarl.rollout.teacher.served import check_teacher
-from megarl.runtime.terminal import HarmfulFinding
+from megarl.runtime.messages.terminal import HarmfulFinding
 from megarl.types import UserError
 
 pytestmark = pytest.mark.processes

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from megarl.runtime.known_defects import SOUND_CUBLAS
+from megarl.runtime.libraries.known_defects import SOUND_CUBLAS
 
 sys.path.append(str(Path(__file__).parents[2] / "tools"))
 import install_gpu  # noqa: E402

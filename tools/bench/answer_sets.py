@@ -20,7 +20,7 @@ from megarl.rewards.choices import LETTERS, letters_of
 from megarl.rewards.math import reference_answer
 from megarl.rewards.pool import RewardPool
 from megarl.rewards.questions import Choice, choice_of
-from megarl.runtime.terminal import printable
+from megarl.runtime.messages.terminal import printable
 from megarl.types import UserError
 
 Case = tuple[str, str, bool]  # the form's name, the response, whether it is right

@@ -31,9 +31,9 @@ from scripted_engines import Script, Timeline, start_engines
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig
 
 from megarl import train
+from megarl.batches.packing import MicroBatch
 from megarl.config import Config, parse_config
 from megarl.config.overrides import apply_overrides
-from megarl.data.batches.packing import MicroBatch
 from megarl.learner import learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.trainable import Trainable

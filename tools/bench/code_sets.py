@@ -21,7 +21,7 @@ from megarl.rewards.code.source import FUNCTIONS, reading
 from megarl.rewards.pool import Group, RewardPool, Verdict
 from megarl.rewards.scoring import Completion
 from megarl.rewards.trial import cause_of
-from megarl.runtime.terminal import printable
+from megarl.runtime.messages.terminal import printable
 from megarl.types import UserError
 
 

@@ -26,7 +26,9 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, PreTr
 from transformers.utils.logging import disable_progress_bar
 
 import megarl.commands.samples
-from megarl.commands import prepare_data, report
+from megarl.commands.prepare_data.command import main as prepare_data
+from megarl.commands.report.command import main as report
+from megarl.commands.report.status import read_status
 from megarl.config import Config, LearnerConfig, load_config
 from megarl.config.shipped import BUILT_IN_MODEL
 from megarl.learner.checkpoints.checkpoint import CheckpointStore
@@ -34,13 +36,12 @@ from megarl.learner.conversion import certificate
 from megarl.learner.conversion.convert import convert
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
+from megarl.loop.preflight import check_run
 from megarl.models.family import read_hf_config
 from megarl.models.storage.dequantize import dequantize
-from megarl.preflight import check_run
 from megarl.recipes.published import SFT
-from megarl.report.status import read_status
 from megarl.run.resume import run_folder
-from megarl.runtime.io_progress import fsync
+from megarl.runtime.storage.io_progress import fsync
 
 Work = Callable[[], object]
 Side = Callable[[Path], Work]
@@ -180,7 +181,7 @@ def rows(folder: Path, count: int) -> None:
 def prepared(folder: Path) -> Work:
     arguments = [f"{folder}/rows.jsonl", "--out", "out.jsonl", "--problem-column", "problem"]
     arguments += ["--tokenizer", f"{folder}/hf", "--decontaminate", f"held={folder}/held.jsonl"]
-    return partial(prepare_data.main, arguments)
+    return partial(prepare_data, arguments)
 
 
 def token_count(tokenizer: Any, problem: str) -> int:
@@ -258,7 +259,7 @@ def exported(folder: Path) -> Work:
 
 
 def reported(folder: Path) -> Work:
-    return partial(report.main, [f"{folder}/run", "--out", "report.html"], "megarl report")
+    return partial(report, [f"{folder}/run", "--out", "report.html"], "megarl report")
 
 
 MODEL, STATE, ROWS = (model, "MB", 1, 200), (trained_model, "MB", 1, 100), (rows, "rows", 200, 86_000)

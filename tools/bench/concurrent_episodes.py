@@ -19,8 +19,8 @@ import numpy as np
 import psutil
 
 from megarl.config import parse_config
+from megarl.data.chat.tokenizer import load_tokenizer
 from megarl.data.prompts import encode_prompts
-from megarl.data.tokenizer import load_tokenizer
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Response, Sampling
 from megarl.rollout.multi_turn.episodes import Episodes

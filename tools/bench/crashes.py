@@ -14,7 +14,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from megarl.data.arithmetic import problems
+from megarl.data.generators.arithmetic import problems
 from megarl.run.metrics_file import read_metrics
 
 ENVIRONMENT = """\

@@ -85,8 +85,8 @@ def reading(config: Config, command: str, found: Path) -> dict[str, Any]:
 
 
 def checks(config: Config, command: str, found: Path) -> dict[str, Any]:
-    from megarl.data.tokenizer import load_tokenizer
-    from megarl.preflight import check_data, check_prompts, check_reward
+    from megarl.data.chat.tokenizer import load_tokenizer
+    from megarl.loop.preflight import check_data, check_prompts, check_reward
 
     load_tokenizer(config.model.path)  # its imports and memory have nothing to do with the rows
     laps = Laps()
@@ -100,8 +100,8 @@ def checks(config: Config, command: str, found: Path) -> dict[str, Any]:
 
 
 def rank_0(config: Config, command: str, found: Path) -> dict[str, Any]:
+    from megarl.data.chat.tokenizer import load_tokenizer
     from megarl.data.prompts import load_prompts
-    from megarl.data.tokenizer import load_tokenizer
     from megarl.run.resume import run_folder
     from megarl.sft import Demonstrations
 

@@ -33,7 +33,7 @@ from typing import Any
 import psutil
 
 from megarl.rewards.pool import RewardPool, Verdict
-from megarl.runtime.versions import package_versions
+from megarl.runtime.libraries.versions import package_versions
 
 WORKERS = 2
 Item = tuple[str, str]  # response, reference
@@ -42,8 +42,8 @@ Item = tuple[str, str]  # response, reference
 def sample(options: argparse.Namespace) -> None:
     """Sample `--samples` responses to the first `--limit` problems with the paper's prompt."""
     from megarl.config import parse_config
+    from megarl.data.chat.tokenizer import load_tokenizer
     from megarl.data.prompts import encode_prompts, stable_hash
-    from megarl.data.tokenizer import load_tokenizer
     from megarl.models.family import architecture, read_hf_config
     from megarl.models.storage.hugging_face import HuggingFaceFiles
     from megarl.models.weights import manifest

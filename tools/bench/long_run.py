@@ -24,11 +24,11 @@ from statistics import mean
 import numpy as np
 import psutil
 
-from megarl.commands import report
+from megarl.commands.report.command import main as report
+from megarl.commands.report.status import read_status
 from megarl.config import Config, load_config
 from megarl.monitoring.baseline import Baseline
 from megarl.monitoring.logger import RunLog
-from megarl.report.status import read_status
 from megarl.rollout.engines.messages import Request, Response
 from megarl.rollout.journal import Journal
 from megarl.run.attempts import AttemptLog
@@ -102,7 +102,7 @@ def measured(work: Callable[[], object]) -> str:
 
 
 def reading(lengths: list[int]) -> None:
-    import megarl.report.page  # noqa: F401  imports aren't measured
+    import megarl.commands.report.page  # noqa: F401  imports aren't measured
 
     print("| Steps | `status` | `report` | Resume | Metrics file |\n|--:|--:|--:|--:|--:|")
     with tempfile.TemporaryDirectory() as name, open(os.devnull, "w") as nowhere:
@@ -111,7 +111,7 @@ def reading(lengths: list[int]) -> None:
             with redirect_stdout(nowhere):
                 config, start = write_run(folder := Path(name, str(steps)), steps, *files)
                 size = (folder / "metrics.jsonl").stat().st_size
-                works = partial(read_status, folder), partial(report.main, [str(folder)], "megarl report")
+                works = partial(read_status, folder), partial(report, [str(folder)], "megarl report")
                 cells = [measured(work) for work in (*works, partial(resume, config, start))]
             print(f"| {steps:,} | {' | '.join(cells)} | {size / 1e6:.1f} MB |", flush=True)
 

@@ -30,7 +30,7 @@ from transformers import AutoModelForCausalLM
 import megarl.rollout.engines.options as engine_options
 from megarl.batch import build_demonstration_batch
 from megarl.config import Config, parse_config
-from megarl.data.tokenizer import load_tokenizer
+from megarl.data.chat.tokenizer import load_tokenizer
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.modules.lora import save_adapters

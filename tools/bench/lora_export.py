@@ -25,7 +25,7 @@ from transformers import AutoModelForCausalLM
 
 from megarl.batch import build_demonstration_batch
 from megarl.config import parse_config
-from megarl.data.tokenizer import load_tokenizer
+from megarl.data.chat.tokenizer import load_tokenizer
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.scatter import scatter

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from megarl.data.templates import CLOCK
+from megarl.data.chat.templates import CLOCK
 from megarl.rollout.engines import vllm_releases
 from megarl.rollout.multi_turn import parser_worker
 from megarl.rollout.multi_turn.parser_messages import Parsed, ParseTurn, Setup

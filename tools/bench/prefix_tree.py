@@ -17,8 +17,8 @@ import numpy as np
 import torch
 
 from megarl.batch import Credit
+from megarl.batches.samples import SelectedSamples
 from megarl.config import load_config
-from megarl.data.batches.samples import SelectedSamples
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.scatter import scatter

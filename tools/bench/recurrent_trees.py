@@ -28,8 +28,8 @@ from torch import Tensor
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from megarl.batch import Credit
+from megarl.batches.samples import SelectedSamples
 from megarl.config import parse_config
-from megarl.data.batches.samples import SelectedSamples
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.modules import delta_net

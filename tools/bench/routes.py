@@ -96,7 +96,7 @@ def script_ranks(sink: socket.socket) -> None:
         finally:
             dist.send, dist.send_object_list, dist.broadcast_object_list = real
 
-    cluster.train.scatter = sys.modules["megarl.learner.agreement"].scatter = scatter_to_all
+    cluster.train.scatter = sys.modules["megarl.learner.checks.agreement"].scatter = scatter_to_all
 
 
 def measure(responses: int) -> dict[str, float]:

@@ -20,10 +20,10 @@ import numpy as np
 import torch
 
 from megarl.batch import Credit
+from megarl.batches.batching import RankBatch, Rules, Update, make_plan
+from megarl.batches.samples import SelectedSamples
 from megarl.config import parse_config
-from megarl.data.batches.batching import RankBatch, Rules, Update, make_plan
-from megarl.data.batches.samples import SelectedSamples
-from megarl.learner.agreement import step_mismatch_metrics
+from megarl.learner.checks.agreement import step_mismatch_metrics
 from megarl.learner.mesh import Mesh
 from megarl.monitoring.metrics import update_metrics
 from megarl.types import Prompt, Sample, SampleGroup

@@ -24,8 +24,8 @@ os.environ |= {"TOKENIZERS_PARALLELISM": "false", "OMP_NUM_THREADS": "1", "HF_HU
 
 from megarl.batch import build_demonstration_batch
 from megarl.config import Config, parse_config
-from megarl.data.demonstrations import Demonstrations
-from megarl.data.tokenizer import load_tokenizer
+from megarl.data.chat.tokenizer import load_tokenizer
+from megarl.data.sft.demonstrations import Demonstrations
 from megarl.run.models import with_models
 
 WORDS = ["run", "the", "tests", "and", "read", "that", "file", "again", "then", "fix", "its", "last", "line"]

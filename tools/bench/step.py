@@ -35,9 +35,9 @@ from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.find_model import model_folder
 from megarl.planner.memory import parameters
 from megarl.runtime.cgroups import cores
+from megarl.runtime.libraries.versions import package_versions
 from megarl.runtime.memory import LARGE_PAGES
 from megarl.runtime.processes import kill_tree
-from megarl.runtime.versions import package_versions
 from megarl.types import UserError
 
 CORES, SAMPLES = 2, 8

@@ -23,8 +23,8 @@ import torch
 
 from megarl.batch import Batch, build_demonstration_batch
 from megarl.config import load_config
+from megarl.data.chat.tokenizer import load_tokenizer
 from megarl.data.prompts import load_prompts
-from megarl.data.tokenizer import load_tokenizer
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.scatter import scatter

@@ -10,7 +10,7 @@ from pathlib import Path
 from trl_step import TOOL_TOKENS, look_up
 
 from megarl.config.shipped import BUILT_IN_MODEL
-from megarl.data import arithmetic
+from megarl.data.generators import arithmetic
 
 SMOL_LM = "HuggingFaceTB/SmolLM2-135M-Instruct"
 STEP_BY_STEP = "Problem: {}\nLet us think step by step."

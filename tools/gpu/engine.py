@@ -12,7 +12,7 @@ from torch import Tensor
 from gpu.models import GPU, make_config, make_learner, only_update, random_model, score
 from gpu.report import Report
 from megarl.batch import build_demonstration_batch
-from megarl.learner.mismatch_limits import LIMITS
+from megarl.learner.checks.mismatch_limits import LIMITS
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.weights import manifest
 from megarl.rollout.engines.messages import Request, Sampling

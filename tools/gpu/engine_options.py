@@ -14,10 +14,10 @@ import torch
 from gpu.models import GPU, make_config, make_learner, random_model
 from gpu.report import Report
 from megarl.batch import Credit
-from megarl.data.batches.batching import RankBatch
-from megarl.data.batches.samples import SelectedSamples
+from megarl.batches.batching import RankBatch
+from megarl.batches.samples import SelectedSamples
+from megarl.learner.checks.mismatch_limits import LIMITS
 from megarl.learner.learner import Learner
-from megarl.learner.mismatch_limits import LIMITS
 from megarl.learner.modules.routing import Routes
 from megarl.learner.scatter import scatter
 from megarl.models.decode_context import check_decode_context

@@ -12,8 +12,8 @@ from gpu.models import FAMILY_TOYS, GPU, make_batch, make_config, make_learner, 
 from gpu.packing import LENGTHS
 from gpu.report import Report
 from megarl.batch import build_demonstration_batch
+from megarl.learner.checks.mismatch_limits import LIMITS
 from megarl.learner.conversion.compare import read_by_transformers
-from megarl.learner.mismatch_limits import LIMITS
 from megarl.models.family import architecture, read_hf_config
 
 PROMPT = 4

@@ -14,7 +14,7 @@ from statistics import median
 from typing import Any
 
 from gpu.report import Report
-from megarl.learner.mismatch_limits import LIMITS
+from megarl.learner.checks.mismatch_limits import LIMITS
 from megarl.run.metrics_file import read_metrics
 
 CONFIG = Path(__file__).resolve().parents[2] / "configs/quickstart.yaml"

@@ -13,7 +13,7 @@ import numpy as np
 from megarl.data.columns import ArrowRow, Row
 from megarl.data.readers import limits
 from megarl.data.readers.streams import DataFile
-from megarl.runtime.terminal import shortened
+from megarl.runtime.messages.terminal import shortened
 from megarl.types import UserError
 
 BATCH_ROWS, BATCH_BYTES = 1024, 1 << 25  # at most so much is decoded at a time, unless one row is larger

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from megarl.data.columns import Row, TextRow, folded
 from megarl.data.readers import limits
 from megarl.data.readers.streams import DataFile
-from megarl.runtime.terminal import shortened
+from megarl.runtime.messages.terminal import shortened
 from megarl.types import UserError
 
 DELIMITERS = ",;\t|"

@@ -12,7 +12,7 @@ from typing import IO, Any
 from megarl.data.columns import LongFloat, Row
 from megarl.data.readers import limits
 from megarl.data.readers.streams import DataFile
-from megarl.runtime.terminal import shortened
+from megarl.runtime.messages.terminal import shortened
 from megarl.types import UserError
 
 CHUNK = 1 << 20  # characters read at a time

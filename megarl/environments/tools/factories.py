@@ -17,7 +17,7 @@ from megarl.environments.messages import STOP_SECONDS, CloseFailed
 from megarl.environments.tools.signatures import signature_of
 from megarl.environments.tools.tool import Tool
 from megarl.plugins.loader import Unusable, first_line, load_function
-from megarl.runtime.secrets import print_traceback
+from megarl.runtime.messages.secrets import print_traceback
 
 NO_TOOLS = ("reset", "get_reward")
 Instance = tuple[Any, ThreadPoolExecutor]  # with the one thread that runs its code: sqlite3 and browsers need that

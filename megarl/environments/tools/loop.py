@@ -21,7 +21,7 @@ from megarl.environments.tools.signatures import signature_of
 from megarl.environments.tools.tool import Illustrated, Offer, Schema, Tool, ToolFailed, ToolUnavailable
 from megarl.plugins.images import has_image, hides_image, in_parts, marked, with_pixels
 from megarl.plugins.loader import Unusable, load_function, number_of
-from megarl.runtime.secrets import print_traceback, without_known_keys
+from megarl.runtime.messages.secrets import print_traceback, without_known_keys
 from megarl.sample_endings import Ending
 from megarl.types import Image, ServiceDown
 

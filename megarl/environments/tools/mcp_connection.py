@@ -14,8 +14,8 @@ from mcp import Client, MCPError, StdioServerParameters, stdio_client, types
 from mcp.client.streamable_http import streamable_http_client
 
 from megarl.environments.tools.mcp_http import FAILURE, HttpClient
-from megarl.runtime.secrets import Secrets
-from megarl.services.errors import CallFailed, Refused, failure_of
+from megarl.runtime.messages.secrets import Secrets
+from megarl.workers.services.errors import CallFailed, Refused, failure_of
 
 _OPTIONS = inspect.signature(streamable_http_client).parameters
 ANY_SIZE: dict[str, Any] = {"max_sse_event_size": None} if "max_sse_event_size" in _OPTIONS else {}  # 2.0 has no limit

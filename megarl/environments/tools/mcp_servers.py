@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 from megarl.environments.tools.tool import Illustrated, Tool, ToolFailed, ToolUnavailable
 from megarl.plugins.loader import Unusable
-from megarl.runtime.secrets import Secrets, secrets_in, with_variables
-from megarl.services.errors import CallFailed, Refused
-from megarl.services.policy import CHECK_MINUTES, WAIT_MINUTES, Service
-from megarl.services.secrets import expanded
+from megarl.runtime.messages.secrets import Secrets, secrets_in, with_variables
 from megarl.types import ServiceDown
+from megarl.workers.services.errors import CallFailed, Refused
+from megarl.workers.services.policy import CHECK_MINUTES, WAIT_MINUTES, Service
+from megarl.workers.services.secrets import expanded
 
 if TYPE_CHECKING:
     from megarl.environments.tools.mcp_connection import Connection

@@ -31,7 +31,7 @@ from megarl.environments.verifiers.loading import (
     tool_servers,
 )
 from megarl.plugins.loader import Unusable
-from megarl.runtime.secrets import Secrets, secrets_in
+from megarl.runtime.messages.secrets import Secrets, secrets_in
 from megarl.sample_endings import Ending
 
 COLUMN = "verifiers_task"  # of a problem's row: the task's data

@@ -14,7 +14,7 @@ from typing import Any
 from megarl.environments.verifiers.leftovers import guarded_folder, remove_instance_logs
 from megarl.environments.verifiers.loading import KEY, error_line, sections_of
 from megarl.plugins.loader import Unusable
-from megarl.runtime.patches import patch
+from megarl.runtime.libraries.patches import patch
 
 SLOTS = "MEGARL_CONTAINER_SLOTS"  # "NAME COUNT": the run's name for this machine's slots, and their default number
 MAX_PROCESSES = 4096  # and threads, in one container

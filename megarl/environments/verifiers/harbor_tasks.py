@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from megarl.runtime.patches import expect
+from megarl.runtime.libraries.patches import expect
 
 OUTPUT = "test_output"  # in a trace's `info`
 _OUTPUT_CHARACTERS = 1000  # from the end of each stream

@@ -19,10 +19,10 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from megarl.plugins.loader import Unusable, first_line
-from megarl.runtime.libraries import check_libraries
-from megarl.runtime.patches import patch
-from megarl.runtime.secrets import with_variables, without_secrets
-from megarl.runtime.versions import installation
+from megarl.runtime.libraries.patches import patch
+from megarl.runtime.libraries.supported import check_libraries
+from megarl.runtime.libraries.versions import installation
+from megarl.runtime.messages.secrets import with_variables, without_secrets
 
 KEY = "environment.verifiers"
 NO_KEY = "MEGARL_NO_KEY"  # the variable with the endpoint's API key; verifiers' default is the user's cloud key

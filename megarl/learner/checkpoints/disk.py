@@ -15,8 +15,8 @@ from megarl.config.checkpoint_format import STATE_BYTES
 from megarl.learner.checkpoints.shards import Sharded
 from megarl.learner.mesh import Mesh
 from megarl.learner.shared_progress import shared_progress
-from megarl.runtime.io_progress import Pace
 from megarl.runtime.phases import report_progress
+from megarl.runtime.storage.io_progress import Pace
 
 PROBE_SECONDS, PROBE_BYTES = 5.0, 1 << 30  # at most, on each rank
 BLOCK = 1 << 22

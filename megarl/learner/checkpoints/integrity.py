@@ -13,11 +13,11 @@ import xxhash
 from megarl.learner.checkpoints.shards import Shards, Unreadable
 from megarl.learner.mesh import TIMEOUT, Mesh
 from megarl.learner.shared_progress import shared_progress
-from megarl.runtime.formats import UNHASHED
-from megarl.runtime.io_progress import Pace
 from megarl.runtime.phases import report_progress
-from megarl.runtime.shared import catch_up, listing
-from megarl.runtime.storage import read_bytes, with_retries
+from megarl.runtime.storage.formats import UNHASHED
+from megarl.runtime.storage.io_errors import read_bytes, with_retries
+from megarl.runtime.storage.io_progress import Pace
+from megarl.runtime.storage.shared import catch_up, listing
 
 FILES = "files.json"
 READ_BYTES = 2**24  # at a time, at most

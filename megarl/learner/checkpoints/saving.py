@@ -23,9 +23,9 @@ from torch.distributed.checkpoint.storage import WriteResult
 from megarl.config.checkpoint_format import GATHERED, Format
 from megarl.learner.checkpoints.shard_writer import DeferredSave, Read
 from megarl.runtime.files import NotWritten, refusal
-from megarl.runtime.io_progress import footprint
 from megarl.runtime.phases import LOOK_SECONDS, report_progress
-from megarl.runtime.storage import with_retries
+from megarl.runtime.storage.io_errors import with_retries
+from megarl.runtime.storage.io_progress import footprint
 
 CAUSE_LENGTH = 300
 # Passed as a copy: Megatron adds the current layout's process group to it.

@@ -21,9 +21,9 @@ from torch.distributed.checkpoint.metadata import MetadataIndex
 from torch.distributed.checkpoint.storage import WriteResult
 
 from megarl.runtime.files import storage_cause
-from megarl.runtime.io_progress import Pace, fsync
 from megarl.runtime.phases import report_progress
-from megarl.runtime.storage import with_retries
+from megarl.runtime.storage.io_errors import with_retries
+from megarl.runtime.storage.io_progress import Pace, fsync
 
 UNFLUSHED_BYTES = 1 << 32  # at most, in one file
 Read = Callable[[Tensor], Tensor]  # a shard that holds no values -> a new tensor with them

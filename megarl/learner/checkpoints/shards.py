@@ -28,7 +28,7 @@ from megarl.learner.checkpoints.saving import first_cause, quiet
 from megarl.models.storage.restricted_pickle import RefusedPickle, restricted_loads
 from megarl.runtime.files import storage_cause
 from megarl.runtime.phases import report_progress
-from megarl.runtime.storage import StorageError, read_bytes, with_retries
+from megarl.runtime.storage.io_errors import StorageError, read_bytes, with_retries
 
 Sharded: TypeAlias = ShardedTensor | ShardedTensorFactory
 OF_METADATA = [

@@ -34,7 +34,7 @@ from megarl.models.storage.find_checkpoint import find_checkpoint
 from megarl.models.storage.hugging_face import HuggingFaceFiles, save_hf_model
 from megarl.models.weights import FLOAT32, hf_names, hf_shape, to_store
 from megarl.runtime.files import NotWritten, refusal, write_whole
-from megarl.runtime.outputs import check_new_folder, check_own, new_folder
+from megarl.runtime.storage.outputs import check_new_folder, check_own, new_folder
 from megarl.types import UserError
 
 PRECISIONS: dict[torch.dtype, Precision] = {torch.float32: "fp32", torch.bfloat16: "bf16"}

@@ -14,7 +14,7 @@ from megarl.config import LearnerConfig
 from megarl.learner.modules.layers import local_block_spec
 from megarl.learner.modules.shared_prompts import support_shared_prompts
 from megarl.models.architecture import Architecture
-from megarl.runtime.patches import patch
+from megarl.runtime.libraries.patches import patch
 
 
 class Builder:

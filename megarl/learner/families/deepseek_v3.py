@@ -22,7 +22,7 @@ from megarl.learner.modules.packed import PackedSequences
 from megarl.models.families.deepseek_v3 import LATENT_EPS, DeepseekV3
 from megarl.ops.implementation import uses_transformer_engine
 from megarl.ops.transfer import upload
-from megarl.runtime.patches import expect
+from megarl.runtime.libraries.patches import expect
 from megarl.types import UserError
 
 PROJECTIONS = ("linear_q_proj", "linear_q_down_proj", "linear_q_up_proj", "linear_kv_down_proj", "linear_kv_up_proj")

@@ -29,7 +29,7 @@ from megarl.learner.families.gemma3 import Gemma3Builder
 from megarl.learner.modules.layers import ReplicatedLinear, RMSNorm, layer_numbers
 from megarl.models.families.gemma4 import Gemma4
 from megarl.models.layouts import AttentionShape
-from megarl.runtime.patches import expect
+from megarl.runtime.libraries.patches import expect
 from megarl.types import UserError
 
 

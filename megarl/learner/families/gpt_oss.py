@@ -16,7 +16,7 @@ from torch import Tensor
 from megarl.config import LearnerConfig
 from megarl.learner.families.builder import Builder
 from megarl.learner.modules.experts import share_of_bias
-from megarl.runtime.patches import patch
+from megarl.runtime.libraries.patches import patch
 
 
 @dataclass

@@ -33,7 +33,7 @@ from megarl.learner.modules.layers import ContextExchange, ReplicatedLinear, lay
 from megarl.models.families.nemotron_h import ATTENTION, MAMBA, NemotronH
 from megarl.ops import mamba
 from megarl.ops.implementation import KernelTrials
-from megarl.runtime.patches import expect, original
+from megarl.runtime.libraries.patches import expect, original
 from megarl.types import UserError
 
 

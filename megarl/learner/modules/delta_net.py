@@ -19,7 +19,7 @@ from megarl.learner.megatron_patches import choose_delta_rule_by_tensor
 from megarl.learner.modules.packed import PackedSequences
 from megarl.ops.implementation import KernelTrials
 from megarl.ops.recurrent_tree import Kernel, run_recurrent
-from megarl.runtime.patches import expect, original, patched
+from megarl.runtime.libraries.patches import expect, original, patched
 
 
 class DeltaNet(GatedDeltaNet):

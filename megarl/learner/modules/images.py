@@ -12,11 +12,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from megarl.batches.batching import RankMinibatch
+from megarl.batches.image_tokens import ImageTokens
+from megarl.batches.packing import MicroBatch
 from megarl.config import DataConfig
-from megarl.data.batches.batching import RankMinibatch
-from megarl.data.batches.image_tokens import ImageTokens
-from megarl.data.batches.packing import MicroBatch
-from megarl.data.image_processor import image_processor
+from megarl.data.chat.image_processor import image_processor
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage
 from megarl.learner.modules.packed import PackedSequences

@@ -18,12 +18,12 @@ import torch.distributed as dist
 from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 
-from megarl.data.batches.packing import MicroBatch
+from megarl.batches.packing import MicroBatch
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage
 from megarl.learner.modules.packed import PackedSequences
 from megarl.ops.transfer import start_download, upload
-from megarl.runtime.patches import patch
+from megarl.runtime.libraries.patches import patch
 
 ROUNDING = 0.04  # what bf16 activations do to a router's scores, in the scores' standard deviations over experts
 

@@ -13,12 +13,12 @@ from megatron.core.packed_seq_params import PackedSeqParams
 from megatron.core.parallel_state import get_context_parallel_world_size
 from torch import Tensor
 
-from megarl.data.batches.packing import context_parts
+from megarl.batches.packing import context_parts
 from megarl.learner.modules.layers import ContextExchange
 from megarl.learner.modules.packed import PackedSequences
 from megarl.learner.modules.varlen import attend_to_tree
 from megarl.ops.transfer import upload
-from megarl.runtime.patches import patch, patched
+from megarl.runtime.libraries.patches import patch, patched
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from megarl.data.image_processor import ImageProcessor, Tiles
+from megarl.data.chat.image_processor import ImageProcessor, Tiles
 from megarl.models.vision import build_encoder, encoder_tensors
 from megarl.runtime.memory import GIB
 from megarl.runtime.phases import report_progress

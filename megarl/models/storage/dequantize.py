@@ -18,7 +18,7 @@ from megarl.models.storage.hugging_face import copy_model_files, edit_config, na
 from megarl.models.storage.quantization import FP8, Block, Quantization, quantization_of, without_quantization
 from megarl.models.storage.weight_files import Stored, listed, stored_tensors
 from megarl.runtime.files import NotWritten, refusal, refuse_broken_links
-from megarl.runtime.outputs import check_new_folder, new_folder
+from megarl.runtime.storage.outputs import check_new_folder, new_folder
 from megarl.types import UserError
 
 FLOATS = {"F64": 8, "F32": 4, "F16": 2, "BF16": 2}  # bytes

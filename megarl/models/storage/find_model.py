@@ -10,9 +10,9 @@ from pathlib import Path
 
 from megarl.models.storage.find_checkpoint import find_checkpoint, padded, step_folders
 from megarl.models.storage.hub import SNAPSHOT, download, is_hub_id
-from megarl.runtime import outputs
 from megarl.runtime.files import read_json
 from megarl.runtime.processes import python_command, python_path
+from megarl.runtime.storage import outputs
 from megarl.types import UserError
 
 ADAPTER_CONFIG = "adapter_config.json"

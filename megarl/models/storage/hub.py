@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Literal
 
 from megarl.runtime.files import write_whole
-from megarl.runtime.log import CORRECTED
-from megarl.runtime.terminal import shortened, warn
+from megarl.runtime.messages.log import CORRECTED
+from megarl.runtime.messages.terminal import shortened, warn
 from megarl.types import UserError
 
 Kind = Literal["model", "dataset"]

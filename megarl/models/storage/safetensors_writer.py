@@ -16,9 +16,9 @@ import torch
 from safetensors.torch import save
 from torch import Tensor
 
-from megarl.runtime.io_progress import Pace
 from megarl.runtime.phases import report_progress
-from megarl.runtime.storage import with_retries
+from megarl.runtime.storage.io_errors import with_retries
+from megarl.runtime.storage.io_progress import Pace
 
 _UNFLUSHED_BYTES = 1 << 30  # at most
 

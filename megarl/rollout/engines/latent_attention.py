@@ -10,7 +10,7 @@ import torch
 from megarl.models.families import glm4_moe_lite
 from megarl.models.families.deepseek_v3 import FAMILY, LATENT_EPS
 from megarl.runtime.files import read_json
-from megarl.runtime.patches import expect, patch
+from megarl.runtime.libraries.patches import expect, patch
 
 MODEL_TYPES = (FAMILY.model_type, *FAMILY.aliases, glm4_moe_lite.FAMILY.model_type)
 VLLM_LAYERS = ("DeepseekV2MLAAttention", "DeepseekV2Attention", "Glm4MoeLiteMLAAttention", "Glm4MoeLiteAttention")

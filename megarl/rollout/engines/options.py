@@ -26,11 +26,11 @@ from megarl.rollout.engines.logprobs import listed_tokens
 from megarl.rollout.engines.speculation import speculation_options
 from megarl.rollout.weight_sync.transfer import WORKER_EXTENSION
 from megarl.runtime.files import read_json
-from megarl.runtime.log import ADVICE, CORRECTED
 from megarl.runtime.machine import has_bf16_products
 from megarl.runtime.memory import GIB
-from megarl.runtime.secrets import with_variables
-from megarl.runtime.terminal import warn
+from megarl.runtime.messages.log import ADVICE, CORRECTED
+from megarl.runtime.messages.secrets import with_variables
+from megarl.runtime.messages.terminal import warn
 from megarl.types import UserError
 
 PREFILL_TOKENS = 8192  # prompt tokens that an engine on a CPU processes at a time, in whole prompts

@@ -24,9 +24,9 @@ from megarl.config import Config
 from megarl.planner.gpus import gpu_named
 from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.options import check_engine_options
-from megarl.runtime.log import ADVICE, warning
+from megarl.runtime.libraries.versions import package_versions
+from megarl.runtime.messages.log import ADVICE, warning
 from megarl.runtime.processes import python_path
-from megarl.runtime.versions import package_versions
 from megarl.types import UserError
 from megarl.workers.connection import Invitation
 from megarl.workers.failures import WorkerDied

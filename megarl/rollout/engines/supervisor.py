@@ -19,7 +19,7 @@ from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.options import engine_options
 from megarl.rollout.engines.replica import EngineReplica, RefusedArguments, RolloutError, State
 from megarl.rollout.engines.router import RequestRouter
-from megarl.runtime.log import CORRECTED, alarm, lasting_alarm
+from megarl.runtime.messages.log import CORRECTED, alarm, lasting_alarm
 from megarl.workers.failures import FailureCause, WorkerDied
 
 RESTARTS = 3  # the most restarts of an engine in a row, without a finished response in between

@@ -11,7 +11,7 @@ from vllm.model_executor.layers.fused_moe.config import FusedMoEConfig
 from vllm.model_executor.layers.fused_moe.experts.cpu_moe import CPUUnquantizedExperts
 from vllm.model_executor.layers.fused_moe.oracle import unquantized
 
-from megarl.runtime.patches import expect, original, patch
+from megarl.runtime.libraries.patches import expect, original, patch
 
 
 class SquaredReluExperts(CPUUnquantizedExperts):

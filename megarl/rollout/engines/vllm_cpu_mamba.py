@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from megarl.runtime.patches import expect, patch
+from megarl.runtime.libraries.patches import expect, patch
 
 
 def keep_convolution_unpacked(layer: torch.nn.Module, name: str, part: Any) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from megarl.runtime.patches import patch
+from megarl.runtime.libraries.patches import patch
 
 BACKEND = "vllm.v1.attention.backends.flash_attn"
 

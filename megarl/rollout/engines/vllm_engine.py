@@ -29,7 +29,7 @@ from megarl.rollout.engines.vllm_process import (
 )
 from megarl.rollout.engines.vllm_releases import release_options
 from megarl.rollout.weight_sync.transfer import DamagedWeights, SyncFailure, WeightTransferError, listed
-from megarl.runtime.patches import expect, patch
+from megarl.runtime.libraries.patches import expect, patch
 from megarl.runtime.phases import phase
 
 FULL_CACHE = 0.9  # if this fraction of the KV cache is in use, waiting requests are assumed to wait for cache space

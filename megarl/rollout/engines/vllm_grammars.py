@@ -11,7 +11,7 @@ import numpy as np
 from megarl.grammar_masks import packed
 from megarl.rollout.engines.messages import Grammar
 from megarl.rollout.engines.vllm_releases import keep_reasoning_unmasked
-from megarl.runtime.patches import original, patch
+from megarl.runtime.libraries.patches import original, patch
 
 POLL_SECONDS = 0.0005
 

@@ -7,10 +7,10 @@ from weakref import WeakValueDictionary
 
 import torch
 
-from megarl.data.image_processor import image_processor
+from megarl.data.chat.image_processor import image_processor
 from megarl.rollout.engines.messages import Request
 from megarl.rollout.engines.vllm_releases import uses_v1_model_runner
-from megarl.runtime.patches import original, patch
+from megarl.runtime.libraries.patches import original, patch
 from megarl.types import Image
 
 

@@ -9,8 +9,8 @@ from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
 
-from megarl.runtime.patches import expect, original, patch
-from megarl.runtime.versions import imported_version, satisfies
+from megarl.runtime.libraries.patches import expect, original, patch
+from megarl.runtime.libraries.versions import imported_version, satisfies
 
 _LEXED_CHARACTERS = 2048  # at a time
 

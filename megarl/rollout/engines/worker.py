@@ -34,9 +34,9 @@ from megarl.rollout.engines.messages import (
 from megarl.rollout.engines.vllm_engine import Engine, describe_error
 from megarl.rollout.engines.vllm_process import run_follower, use_node_address
 from megarl.rollout.weight_sync.transfer import WeightTransferError
-from megarl.runtime.libraries import ENGINES, check_libraries
+from megarl.runtime.libraries.supported import ENGINES, check_libraries
 from megarl.runtime.memory import SPARE_BYTES, give_back
-from megarl.runtime.streams import lossy_output
+from megarl.runtime.messages.streams import lossy_output
 from megarl.types import UserError
 from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.ipc import send_arrays

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 
-from megarl.data.templates import TOOL_NAME
+from megarl.data.chat.templates import TOOL_NAME
 from megarl.rewards.reasoning import after_reasoning
 from megarl.rollout.multi_turn.parser_messages import Parsed
 

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from megarl.config import Config
-from megarl.data.templates import Unwritable
+from megarl.data.chat.templates import Unwritable
 from megarl.environments.messages import (
     Begun,
     Called,

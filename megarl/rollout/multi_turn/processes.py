@@ -31,11 +31,11 @@ from megarl.runtime.cgroups import cores, memory_limit
 from megarl.runtime.distributed.rendezvous import listens_beyond_loopback
 from megarl.runtime.phases import report_progress
 from megarl.sample_endings import Ending
-from megarl.services.errors import Refused
-from megarl.services.policy import Service
 from megarl.types import ServiceDown, UserError
 from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.process import HERE, Node, WorkerHandle, WorkerSpec
+from megarl.workers.services.errors import Refused
+from megarl.workers.services.policy import Service
 from megarl.workers.user_code import load_code
 
 STUCK_SECONDS = 5.0  # that a process may be busy without progress of any episode; environment.seconds if that is more

@@ -29,7 +29,7 @@ from megarl.plugins.images import escaped
 from megarl.rollout.engines.vllm_releases import online_renderer, requested_template_kwargs
 from megarl.rollout.multi_turn.parser_messages import Setup
 from megarl.rollout.multi_turn.schema_check import check_schemas
-from megarl.runtime.patches import original
+from megarl.runtime.libraries.patches import original
 
 # Parameters that would change what the policy reads or how it samples, or that ask for what isn't returned, with the
 # value besides the empty ones that changes nothing.

@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 
 from megarl.rewards.scoring import Score, Scorer, Settings
-from megarl.services.errors import CallFailed
-from megarl.services.model_server import ModelServer
-from megarl.services.policy import Service
+from megarl.workers.services.errors import CallFailed
+from megarl.workers.services.model_server import ModelServer
+from megarl.workers.services.policy import Service
 
 
 @dataclass(frozen=True)

@@ -18,9 +18,9 @@ from megarl.rewards.reasoning import after_reasoning
 from megarl.rewards.scoring import columns_of
 from megarl.rollout.problem_text import PROBLEM_NOT_SHOWN, problem_of, shows_problem, with_problem
 from megarl.rollout.selection import graded_copy, sample_arguments, scored_alone
-from megarl.runtime.log import CORRECTED
+from megarl.runtime.messages.log import CORRECTED
+from megarl.runtime.messages.terminal import warn_once
 from megarl.runtime.phases import report_progress
-from megarl.runtime.terminal import warn_once
 from megarl.types import Metrics, Prompt, Rollout, Sample, SampleGroup, UserError
 
 KEY = "recipe.teacher_prompt"

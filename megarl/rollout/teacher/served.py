@@ -24,13 +24,13 @@ from megarl.rollout.teacher.client import Question
 from megarl.rollout.teacher.prompts import leave_out
 from megarl.run.end_tokens import check_teachers_end
 from megarl.runtime.cgroups import cores
-from megarl.runtime.log import ADVICE
+from megarl.runtime.messages.log import ADVICE
+from megarl.runtime.messages.secrets import public
+from megarl.runtime.messages.terminal import warn_once
 from megarl.runtime.phases import report_progress
-from megarl.runtime.secrets import public
-from megarl.runtime.terminal import warn_once
-from megarl.services.policy import CHECK_MINUTES
 from megarl.types import RewardStatus, Sample, SampleGroup, ServiceDown, UserError
 from megarl.workers.background import Background
+from megarl.workers.services.policy import CHECK_MINUTES
 
 CPU_SECONDS, MEMORY_BYTES = 60.0, 64 << 30
 DECODED = 1 << 14  # token ids in one request of the check

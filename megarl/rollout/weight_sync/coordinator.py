@@ -41,7 +41,7 @@ from megarl.rollout.weight_sync.transfer import (
     listed,
 )
 from megarl.runtime.distributed.rendezvous import LOOPBACK, on_one_node
-from megarl.runtime.log import CORRECTED, warning
+from megarl.runtime.messages.log import CORRECTED, warning
 from megarl.runtime.phases import report_progress
 from megarl.workers.background import Background
 

@@ -21,7 +21,7 @@ from torch import Tensor
 from megarl.resharding.steps import EndpointRound
 from megarl.rollout.weight_sync.transfer import WeightTransferError
 from megarl.runtime.distributed.rendezvous import LOOPBACK, address_towards, loopback_store
-from megarl.runtime.patches import original, patch
+from megarl.runtime.libraries.patches import original, patch
 
 
 def _arguments(

@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.multiprocessing.reductions import rebuild_cuda_tensor, reduce_tensor
 
 from megarl.rollout.weight_sync.transfer import CudaIpcError, SharedMemory, WeightTransferError, map_file
-from megarl.runtime.patches import expect
+from megarl.runtime.libraries.patches import expect
 
 IPC_DEVICE = 6  # position of the device's index among the arguments of rebuild_cuda_tensor
 

@@ -21,7 +21,7 @@ from megarl.resharding.boxes import Box, section_of, whole_boxes
 from megarl.rollout.engines.adapters import ADAPTER_ID
 from megarl.rollout.weight_sync.tracing import Route, Target
 from megarl.rollout.weight_sync.vllm_expert_adapters import ExpertBuffers, prepare_vllm_experts
-from megarl.runtime.patches import original, patch
+from megarl.runtime.libraries.patches import original, patch
 
 _IN_PLACE = original(BaseLinearLayerWithLoRA, "BaseLinearLayerWithLoRA._apply_lora_to_output")
 

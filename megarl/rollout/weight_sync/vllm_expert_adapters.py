@@ -16,7 +16,7 @@ from vllm.model_executor.layers.fused_moe.experts.lora_experts_mixin import LoRA
 from megarl.models.adapters import EXPERTS
 from megarl.resharding.boxes import Box
 from megarl.rollout.weight_sync.tracing import Route, Target
-from megarl.runtime.patches import expect, original, patch
+from megarl.runtime.libraries.patches import expect, original, patch
 
 
 class ExpertBuffers:

@@ -36,7 +36,7 @@ from megarl.rollout.weight_sync.recycling import RecycledMemory
 from megarl.rollout.weight_sync.tracing import Route, Target, storage_key, trace
 from megarl.rollout.weight_sync.transfer import WeightTransferError, listed, synchronize
 from megarl.rollout.weight_sync.vllm_adapters import EngineAdapters
-from megarl.runtime.patches import expect, patch
+from megarl.runtime.libraries.patches import expect, patch
 
 UNQUANTIZED = (UnquantizedLinearMethod, UnquantizedEmbeddingMethod, UnquantizedFusedMoEMethod)
 PLAIN_MOE_BACKENDS = ("TRITON", "BATCHED_TRITON")  # their kernels use the layout that vLLM's loader writes

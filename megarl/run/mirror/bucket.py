@@ -18,9 +18,9 @@ from typing import Any
 from fsspec.callbacks import Callback
 
 from megarl.runtime.files import read_json
-from megarl.runtime.outputs import check_own
-from megarl.runtime.shared import refresh
-from megarl.runtime.urls import open_url
+from megarl.runtime.storage.outputs import check_own
+from megarl.runtime.storage.shared import refresh
+from megarl.runtime.storage.urls import open_url
 from megarl.types import UserError
 
 RECORD, LATEST = "mirror.json", "checkpoints/LATEST"

@@ -31,13 +31,13 @@ from megarl.run.resume import check_is_folder, check_unclaimed, held_by
 from megarl.run.retention import spared_steps
 from megarl.runtime.distributed.rank import launched_by_megarl
 from megarl.runtime.files import locked, write_whole
-from megarl.runtime.lease import LEASE
-from megarl.runtime.log import ADVICE, CORRECTED, alarm, is_first, log
-from megarl.runtime.outputs import publish, scratch
-from megarl.runtime.records import CONFIG, config_name
-from megarl.runtime.shared import refresh
-from megarl.runtime.terminal import note, warn_once
-from megarl.runtime.urls import cause_of, is_outage
+from megarl.runtime.messages.log import ADVICE, CORRECTED, alarm, is_first, log
+from megarl.runtime.messages.terminal import note, warn_once
+from megarl.runtime.storage.lease import LEASE
+from megarl.runtime.storage.outputs import publish, scratch
+from megarl.runtime.storage.records import CONFIG, config_name
+from megarl.runtime.storage.shared import refresh
+from megarl.runtime.storage.urls import cause_of, is_outage
 from megarl.types import UserError
 
 # No resume reads these, and they may be hundreds of GB.

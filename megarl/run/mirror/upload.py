@@ -33,17 +33,17 @@ from megarl.run.mirror.bucket import (
 from megarl.run.retention import is_expired_sample, spared_steps
 from megarl.run.stopping import EXIT_SECONDS, got_sigterm, job_end
 from megarl.runtime.files import write_whole
-from megarl.runtime.lease import fence
-from megarl.runtime.log import ADVICE, alarm
-from megarl.runtime.outputs import LAST
+from megarl.runtime.messages.log import ADVICE, alarm
+from megarl.runtime.messages.recorded_secrets import with_placeholders
+from megarl.runtime.messages.secret_parts import is_key_variable
+from megarl.runtime.messages.secrets import HIDDEN
 from megarl.runtime.phases import report_progress
-from megarl.runtime.recorded_secrets import with_placeholders
-from megarl.runtime.records import CONFIG, config_file
-from megarl.runtime.secret_parts import is_key_variable
-from megarl.runtime.secrets import HIDDEN
-from megarl.runtime.storage import best_effort
+from megarl.runtime.storage.io_errors import best_effort
+from megarl.runtime.storage.lease import fence
+from megarl.runtime.storage.outputs import LAST
+from megarl.runtime.storage.records import CONFIG, config_file
+from megarl.runtime.storage.urls import cause_of
 from megarl.runtime.threads import in_thread, within
-from megarl.runtime.urls import cause_of
 from megarl.types import ServiceDown, UserError
 
 SETTINGS = (CONFIG, "inputs.json", "versions.json", "origin.json", "logs/exported.json")

@@ -23,8 +23,8 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from megarl.runtime.distributed.rendezvous import on_one_node
-from megarl.runtime.patches import patch
-from megarl.runtime.shared import CACHE_SECONDS, await_seen
+from megarl.runtime.libraries.patches import patch
+from megarl.runtime.storage.shared import CACHE_SECONDS, await_seen
 from megarl.types import UserError
 
 SECRET_BYTES, NONCE_BYTES, TAG_BYTES, HOST_BYTES = 32, 12, 16, 256

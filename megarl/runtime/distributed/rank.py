@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megarl.runtime.distributed.outcomes import OUTCOMES, Outcome, record_outcome
-from megarl.runtime.log import Severity
-from megarl.runtime.secrets import redacted
+from megarl.runtime.messages.log import Severity
+from megarl.runtime.messages.secrets import redacted
+from megarl.runtime.messages.terminal import error_lines, printable, warn
 from megarl.runtime.signals import has_terminal
-from megarl.runtime.terminal import error_lines, printable, warn
 from megarl.runtime.threads import within
 from megarl.types import UserError
 

@@ -21,11 +21,11 @@ from typing import NoReturn
 from megarl.runtime.distributed.heartbeats import Heartbeats, Loss, stacks
 from megarl.runtime.distributed.rank import LOST_A_RANK, report_error
 from megarl.runtime.distributed.rendezvous import LOST_SECONDS
-from megarl.runtime.log import fatal, log
-from megarl.runtime.outputs import remove_own
+from megarl.runtime.messages.log import fatal, log
+from megarl.runtime.messages.terminal import printable
 from megarl.runtime.phases import LOOK_SECONDS, report_progress, silence
-from megarl.runtime.storage import best_effort
-from megarl.runtime.terminal import printable
+from megarl.runtime.storage.io_errors import best_effort
+from megarl.runtime.storage.outputs import remove_own
 from megarl.runtime.threads import within
 
 ANSWER_SECONDS = 15.0  # for the other ranks' stack traces, for writing them, and for the last words

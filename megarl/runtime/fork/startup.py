@@ -30,7 +30,7 @@ def restart_to_fork() -> None:
 
 def may_fork() -> bool:
     """Return whether this is a launcher with torch's CPU build, which can't have initialised CUDA when it forks."""
-    from megarl.runtime.versions import package_versions
+    from megarl.runtime.libraries.versions import package_versions
 
     if os.environ.get(FORK) == "0" or os.environ.get("OMP_NUM_THREADS", "1") != "1":
         return False

@@ -11,7 +11,7 @@ from reference_forms import RIGHT, WRONG
 
 from megarl.config import parse_config
 from megarl.data.problems import Problem
-from megarl.preflight import check_reward
+from megarl.loop.preflight import check_reward
 from megarl.rewards.extraction import boxed_answer, lenient_answer
 from megarl.rewards.math import fast_verdict, math_verify_verdict, plain, reference_answer
 from megarl.rewards.math.guards import guard

@@ -6,7 +6,7 @@ from megarl.data.columns import answer_text
 from megarl.data.problems import Problem
 from megarl.rewards.pool import RewardPool
 from megarl.rewards.references import report_unmatchable
-from megarl.runtime.terminal import HarmfulFinding
+from megarl.runtime.messages.terminal import HarmfulFinding
 
 CASES = [  # the stored value, right answers, wrong answers
     ("110-130", ["110 – 130", r"110\text{ to }130", "110--130"], ["140-160", "-20", "130-110"]),

@@ -13,7 +13,7 @@ from megarl.rewards.math.prose import is_copy
 from megarl.rewards.pool import RewardPool
 from megarl.rewards.questions import _answer_in
 from megarl.rewards.scoring import reference_of
-from megarl.runtime.terminal import findings_of
+from megarl.runtime.messages.terminal import findings_of
 from megarl.types import UserError
 
 pytestmark = pytest.mark.processes

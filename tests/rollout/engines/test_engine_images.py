@@ -13,7 +13,7 @@ import sys
 import numpy as np
 from pictures import png
 from megarl.config import parse_config
-from megarl.data.image_processor import image_processor
+from megarl.data.chat.image_processor import image_processor
 from megarl.data.images import ImageStore
 from megarl.models.family import architecture, read_hf_config
 from megarl.rollout.engines.adapters import policy_manifest

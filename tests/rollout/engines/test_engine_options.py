@@ -14,10 +14,10 @@ from megarl.config.overrides import apply_overrides
 from megarl.config.quantization import ROUTERS, quantization_options
 from megarl.config.shipped import BUILT_IN_MODEL
 from megarl.config.vllm_arguments import OWNED, WITHOUT_DRAFT_MODEL, check_not_owned, engine_arguments
+from megarl.loop.preflight import check_machine
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
-from megarl.preflight import check_machine
 from megarl.rollout.engines.adapters import check_adapters
 from megarl.rollout.engines.engine import engine_environment, local_caches
 from megarl.rollout.engines.messages import Request, Sampling
@@ -181,7 +181,7 @@ def test_experts_never_run_on_the_cutlass_kernel_whose_strides_a_sync_frees():
 
 
 def test_an_fp8_engine_is_held_to_the_limit_of_fp8():
-    from megarl.learner.mismatch_limits import mismatch_limit
+    from megarl.learner.checks.mismatch_limits import mismatch_limit
 
     bf16 = "model.precision=bf16"
     assert mismatch_limit(config_of(bf16, "rollout.quantization=fp8_per_block", CORRECTED)) == 0.2

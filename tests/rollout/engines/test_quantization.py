@@ -10,9 +10,9 @@ from published_models import MODELS
 
 from megarl.config import load_config
 from megarl.config.quantization import ROUTERS, _linear_shards, check_shapes
+from megarl.loop.preflight.model import check_model
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.weights import weight_table
-from megarl.preflight.model import check_model
 from megarl.resharding.layouts import engine_shards
 from megarl.rollout.engines.options import engine_options
 from megarl.types import UserError

@@ -8,7 +8,7 @@ import pytest
 from ray_clusters import ray_cluster
 
 from megarl.config import parse_config
-from megarl.preflight.machine import check_machine
+from megarl.loop.preflight.machine import check_machine
 from megarl.rewards.pool import RewardPool
 from megarl.types import UserError
 from megarl.workers.background import Background

@@ -8,7 +8,7 @@ from model_families import DISTINCT, FAMILIES
 from peft_folders import make_adapter
 
 from megarl.config import parse_config
-from megarl.learner.agreement import Probe
+from megarl.learner.checks.agreement import Probe
 from megarl.learner.learner import Learner
 from megarl.models.adapters import is_factor
 from megarl.models.family import architecture, read_hf_config
@@ -18,7 +18,7 @@ from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.weight_sync.sender import Sender
 from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferError
 from megarl.run.models import with_models
-from megarl.runtime.terminal import findings_of
+from megarl.runtime.messages.terminal import findings_of
 from megarl.types import Prompt, Rollout, SampleGroup, UserError
 
 

@@ -25,7 +25,7 @@ MODELS = ("llama", "qwen2", "qwen3", "qwen3_moe", "glm4_moe")
 SHARED = (
     "megarl.__main__",
     "megarl.cli",
-    "megarl.run.torchrun",
+    "megarl.run.supervision.torchrun",
     "transformers.models.auto.tokenization_auto",
     "transformers.modeling_utils",
     "torch.distributed.checkpoint",

@@ -1,0 +1,1 @@
+"""megarl prepare-data: turn a source of problems into a training file."""

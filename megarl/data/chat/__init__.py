@@ -1,0 +1,1 @@
+"""Chat templates, tokenizers and image processors: how a model's input is written."""

@@ -1,0 +1,1 @@
+"""Sources whose problems come from code instead of files."""

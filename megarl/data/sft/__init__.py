@@ -1,0 +1,1 @@
+"""Demonstrations: from rows to the tokens and loss masks that sft trains on."""

@@ -1,0 +1,1 @@
+"""Checks that kernels, gradients and engines compute what they should."""

@@ -1,0 +1,96 @@
+"""Check that all ranks belong to one run. Each node has its own packages, config, model and code; if they
+differed, the run would go on with a wrong result."""
+
+from __future__ import annotations
+
+import os
+import platform
+import socket
+from collections import Counter
+from pathlib import Path
+
+import xxhash
+
+from megarl.config import Config, dump_config
+from megarl.config.checkpoint_format import GATHERED, checkpoint_bytes, choose_format
+from megarl.learner.checkpoints.checkpoint import CheckpointStore
+from megarl.learner.mesh import Mesh
+from megarl.learner.model import check_precision
+from megarl.models.family import architecture, read_hf_config
+from megarl.run.fingerprints import inputs
+from megarl.runtime.cgroups import memory_limit
+from megarl.runtime.distributed.rendezvous import reach_ray_engines
+from megarl.runtime.libraries.versions import package_versions
+from megarl.runtime.storage.holders import device_of
+from megarl.types import UserError
+
+_COUNTED = {"steps", "epochs", "every_epoch", "checkpoint_every", "keep_every", "export_every", "evaluate_every"}
+FIXES = {
+    "the config": "start every node with the same file and arguments",
+    "a file": "give every node the same files",
+}
+
+
+def join_run(config: Config, resume: bool) -> tuple[Mesh, CheckpointStore, Path | None]:
+    """Check all ranks; return their mesh, the run's checkpoints and the one to resume from, if any. Collective."""
+    check_precision(config.model.precision)
+    if config.rollout.placement == "ray":
+        reach_ray_engines()
+    mesh = Mesh(config.learner, Path(config.run.dir))
+    config = config.with_prompt_settings(*mesh.broadcast(config.prompt_settings))
+    check_ranks(with_counted_epochs(config, mesh), mesh)
+    store = _checkpoint_store(config, mesh)
+    return mesh, store, store.latest() if resume else None
+
+
+def with_counted_epochs(config: Config, mesh: Mesh) -> Config:
+    """Return the config with the steps of run.epochs and run.every_epoch, which only rank 0 has counted. Collective."""
+    run, counted = config.run, mesh.broadcast(config.run.model_dump(include=_COUNTED))
+    if not (run.epochs or run.every_epoch):
+        return config
+    return config.model_copy(update={"run": run.model_copy(update=counted)})
+
+
+def _checkpoint_store(config: Config, mesh: Mesh) -> CheckpointStore:
+    """Return the run's checkpoints, in a format that fits the nodes' memory. Collective. Raises UserError."""
+    hosts, memories = zip(*mesh.gather((socket.gethostname(), memory_limit())), strict=True)
+    arch, per_node = architecture(read_hf_config(config.model.path)), max(Counter(hosts).values())
+    format = choose_format(config, arch, mesh.world_size, per_node, min(memories))
+    is_auto = config.run.checkpoint_format == "auto"
+    gathering = checkpoint_bytes(config, arch, GATHERED, mesh.world_size, per_node) if is_auto else 0
+    return CheckpointStore(Path(config.run.dir) / "checkpoints", mesh, config.run.keep_checkpoints, format, gathering)
+
+
+def check_ranks(config: Config, mesh: Mesh) -> None:
+    """Raise UserError, on all ranks, if one differs from rank 0, naming the first and what differs. Collective."""
+    own = {
+        "the config": xxhash.xxh3_64_hexdigest(dump_config(config).encode()),
+        "Python": platform.python_version(),
+        **package_versions(),
+        **_fingerprints(config, mesh),
+    }
+    (first, expected), *others = mesh.gather((socket.gethostname(), own))
+    for rank, (host, found) in enumerate(others, start=1):
+        for name in [*expected, *found]:
+            if found.get(name) != expected.get(name):
+                if fix := FIXES.get("a file" if "/" in name else name):
+                    raise UserError(f"rank {rank} on {host}: {name} differs from that on {first}; {fix}")
+                raise UserError(
+                    f"rank {rank} on {host}: {name} is {found.get(name)}, but {expected.get(name)} on {first}; install "
+                    "the same environment on every node"
+                )
+
+
+def _fingerprints(config: Config, mesh: Mesh) -> dict[str, str]:
+    """Return the fingerprints of this rank's input files. Collective.
+
+    Of the ranks that see the same folders on one host, only the first reads them; none does if all ranks see the same.
+    """
+    folders = [
+        os.stat(path) for path in (".", config.model.path, config.model.reference) if path and Path(path).exists()
+    ]
+    views = mesh.gather((socket.gethostname(), *((device_of(folder), folder.st_ino) for folder in folders)))
+    if len(set(views)) == 1:
+        return {}
+    reader = views.index(views[mesh.rank])
+    return mesh.gather(inputs(config, Path(config.model.path), {}) if mesh.rank == reader else {})[reader]

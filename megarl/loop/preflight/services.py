@@ -1,0 +1,68 @@
+"""How the checks treat what lies outside the job: a new run is refused, while one that has begun goes on."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from megarl.config import Config, RewardConfig
+from megarl.monitoring.mlflow_run import check_mlflow
+from megarl.monitoring.wandb_run import check_wandb
+from megarl.run.resume import held_by, keys_of, without_task
+from megarl.runtime.messages.log import ADVICE
+from megarl.runtime.messages.recorded_secrets import with_placeholders
+from megarl.runtime.messages.secrets import check_variables, secrets_in
+from megarl.runtime.messages.terminal import note, warn
+from megarl.types import ServiceDown, UserError
+from megarl.workers.services.policy import CHECK_MINUTES
+
+_UNUSED = {"eval": ("run.", "recipe.", "teacher.", "learner.", "data.train"), "sft": ("recipe.", "teacher.")}  # keys
+
+
+@contextmanager
+def unless_down(config: Config, fix: str = "") -> Iterator[None]:
+    """Run a check that asks a service. `fix`: for the refusal, if the check names none."""
+    try:
+        yield
+    except ServiceDown as down:
+        if not _has_begun(config):
+            raise UserError(f"{down}{fix and '; '}{fix}") from None
+        warn(ADVICE, f"{down}; the run will wait for it")
+
+
+def impatient(reward: RewardConfig) -> RewardConfig:
+    """Return the section for a check, which waits seconds for a judge in place of minutes."""
+    judge = reward.judge and reward.judge.model_copy(update={"wait_minutes": CHECK_MINUTES})
+    return reward.model_copy(update={"judge": judge})
+
+
+def check_trackers(config: Config) -> None:
+    """Raise UserError for a tracker's setting that can't work."""
+    run = config.run
+    if run.wandb_project:
+        check_wandb(run.wandb_project)
+    if run.mlflow_experiment:
+        check_mlflow()
+    if run.prometheus_port and not _has_begun(config):
+        from megarl.monitoring.prometheus import Exporter
+
+        Exporter(run.prometheus_port, run.prometheus_address).close()
+
+
+def check_secrets(config: Config, command: str = "train") -> None:
+    """Raise UserError if the command needs a secret whose variable isn't set. Say how secrets are recorded."""
+    for key, value in keys_of(config).items():
+        if not without_task(key).startswith(_UNUSED.get(command, ())):
+            check_variables(value, key)
+        if secrets_in(value, key) and key.endswith("chat_template_kwargs"):
+            warn(ADVICE, f"{key} holds a secret, which the prompts in samples and reports show; exports lack it", key)
+    names = with_placeholders(config.model_dump(mode="json"))[1]
+    if unset := [name for name in names if name not in os.environ]:
+        note(f"the run's config.yaml gets variables in place of secrets; to use that file, export {', '.join(unset)}")
+
+
+def _has_begun(config: Config) -> bool:
+    """An automatic restart counts, even before the first step: the first attempt has passed these checks."""
+    return held_by(Path(config.run.dir)) is not None or os.environ.get("MEGARL_ATTEMPT", "0") != "0"

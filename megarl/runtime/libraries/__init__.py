@@ -1,0 +1,1 @@
+"""The libraries beneath megarl: their supported releases, known defects and patches."""

@@ -1,0 +1,1 @@
+"""What megarl tells its user: logs, findings and the terminal, without secrets."""

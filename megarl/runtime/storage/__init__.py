@@ -1,0 +1,1 @@
+"""Folders on shared storage: their formats, their lease, safe writes and I/O errors."""

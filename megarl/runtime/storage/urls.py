@@ -1,0 +1,42 @@
+"""Files in object storage, through fsspec. Credentials come from the environment, and are never part of a URL."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from megarl.runtime.messages.secrets import redacted
+from megarl.types import UserError
+
+URL = re.compile(r"[A-Za-z][\w+.-]+(::\w+)*:/")  # with one slash too, since a Path drops the second
+NOT_LOCAL = "expected a local path, not a URL; only data files and run.mirror (a copy of the run) may be URLs"
+
+
+def check_url(url: str, key: str) -> None:
+    """Raise UserError for a URL that may hold a key, which a run would record. The message doesn't repeat it."""
+    if re.search(r"://[^/]*(@|:.*@|:(?!\d+(/|$)))|[?#]", url):
+        raise UserError(
+            f"{key} has credentials or a query in its URL; remove them, and export the storage's own variables, such "
+            "as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT_URL"
+        )
+
+
+def open_url(url: str, key: str) -> tuple[Any, str]:
+    """Return fsspec's file system for a URL, and the path in it. Raises UserError."""
+    import fsspec
+
+    check_url(url, key)
+    try:
+        return fsspec.url_to_fs(url, use_listings_cache=False, skip_instance_cache=True)
+    except (ImportError, ValueError) as error:  # fsspec names the package to install, or the unknown protocol
+        raise UserError(f"{key}={url}: {error}") from None
+
+
+def is_outage(error: Exception) -> bool:
+    """Return whether waiting may help: the storage hasn't rejected the credentials or the name."""
+    is_rejected = isinstance(error, PermissionError | FileNotFoundError | ValueError)
+    return not is_rejected and "Credential" not in type(error).__name__
+
+
+def cause_of(error: BaseException) -> str:
+    return " ".join(redacted(f"{type(error).__name__}: {error}").split())
