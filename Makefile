@@ -1,7 +1,7 @@
 # Two commands matter: `make quickstart` and `make test`. Each sets up its own environment.
 ifndef PYTHON  # the first that runs: a name on the path may be a shim without an interpreter behind it
-PYTHON := $(shell for python in python3.12 python3.13 python3.11 python3; do \
-	$$python -c 'import sys, ensurepip; assert 11 <= sys.version_info[1] <= 13' 2>/dev/null && echo $$python && break; done)
+PYTHON := $(shell for python in python3.14 python3; do \
+	$$python -c 'import sys, ensurepip; assert sys.version_info[:2] == (3, 14)' 2>/dev/null && echo $$python && break; done)
 endif
 VENV   := .venv
 READY  := $(VENV)/.ready
@@ -9,8 +9,7 @@ CURRENT := .venv-current
 WORKERS := 2  # of pytest; each runs whole test files
 SHARDS  := all
 RESUME  := yes
-# megatron-core requires Python 3.12, but the parts that megarl uses run with 3.11.
-INSTALL := bin/pip install -q --no-deps --ignore-requires-python
+INSTALL := bin/pip install -q --no-deps
 PYTEST := $(VENV)/bin/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 UV     := $(VENV)/bin/uv -q --no-python-downloads
 TORCH  := $(shell grep '^torch==' requirements-cpu.lock)
@@ -53,10 +52,10 @@ env: $(READY)
 # VLLM_WHEEL names a wheel to install in its place, which later updates of the environment then keep.
 $(READY): requirements-cpu.lock tests/requirements/emulated.lock pyproject.toml
 	@sh tools/check_system.sh
-	@$(if $(PYTHON),$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))',uv --version) >/dev/null 2>&1 \
-		|| { echo "megarl needs uv, or Python 3.11 to 3.13 with venv: set PYTHON=/path/to/python3.12"; exit 1; }
+	@$(if $(PYTHON),$(PYTHON) -c 'import sys; sys.exit(sys.version_info[:2] != (3, 14))',uv --version) >/dev/null 2>&1 \
+		|| { echo "megarl needs uv, or Python 3.14 with venv: set PYTHON=/path/to/python3.14"; exit 1; }
 	@echo "Setting up $(VENV) (a few minutes, 4 GB; once)"
-	@$(if $(PYTHON),$(PYTHON) -m venv,uv venv -q --seed --allow-existing --no-project --python '>=3.11,<3.14') $(VENV)
+	@$(if $(PYTHON),$(PYTHON) -m venv,uv venv -q --seed --allow-existing --no-project --python 3.14) $(VENV)
 	@$(VENV)/bin/pip install -q --no-deps $(TORCH) 2>/dev/null \
 		|| $(VENV)/bin/pip install -q --no-deps $(TORCH) --index-url https://download.pytorch.org/whl/cpu 2>/dev/null \
 		|| { echo "No CPU build of torch here: installing the one for CUDA (3 GB more)"; \
@@ -89,13 +88,11 @@ test-ci: env
 test-full: env programs trl libraries containers s3-server
 	@CI=true $(PYTEST) --require-programs --shards=$(SHARDS) --record-durations $(if $(filter yes,$(RESUME)),--resume) $(ARGS)
 
-# The current stack needs Python 3.12, which pyenv may have without having selected it.
 env-current: $(CURRENT)/.ready
 $(CURRENT)/.ready: UV_INSTALL = $(UV) pip install --python $(CURRENT) --no-deps
 $(CURRENT)/.ready: tests/requirements/current.lock tests/requirements/current-emulated.lock pyproject.toml | env
 	@echo "Setting up $(CURRENT) (about 5 minutes, 8 GB; once)"
-	@PYENV_VERSION=3.12 $(UV) venv --clear --python $(or $(CURRENT_PYTHON),3.12) $(CURRENT) \
-		|| { echo "The current stack needs Python 3.12: set CURRENT_PYTHON=/path/to/python3.12"; exit 1; }
+	@$(UV) venv --clear --python $(VENV) $(CURRENT)
 	@$(UV_INSTALL) --compile-bytecode -r tests/requirements/current.lock
 	@$(UV_INSTALL) --target $(CURRENT)/emulated-gpu -r tests/requirements/current-emulated.lock
 	@$(UV_INSTALL) --no-build-isolation -e .
@@ -130,8 +127,7 @@ $(VENV)/trl/.ready: tests/requirements/trl.lock | env
 # Libraries of environments, agents and tasks, which test-full trains on. Some need other releases of openai and mcp.
 libraries: $(VENV)/verifiers/.ready $(VENV)/agents/.ready $(VENV)/reasoning-gym/.ready $(VENV)/fla/.ready $(VENV)/analysis/.ready
 $(VENV)/verifiers/.ready: tests/requirements/verifiers.lock | env
-	@PYENV_VERSION=3.12 $(UV) venv --clear --python $(or $(CURRENT_PYTHON),3.12) $(@D) \
-		|| { echo "Harbor needs Python 3.12: set CURRENT_PYTHON=/path/to/python3.12"; exit 1; }
+	@$(UV) venv --clear --python $(VENV) $(@D)
 	@$(UV) pip install --python $(@D) --no-deps -r $<
 	@PYTHONDONTWRITEBYTECODE= $(@D)/bin/python -c 'import verifiers.v1, harbor.environments.base'  # compiles what is used
 	@touch $@

@@ -5,8 +5,6 @@ token j from the tokens before it. Entry 0 of a sequence therefore describes not
 with branches is one sequence too: `parents` says which of the earlier tokens are the context of each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
 from typing import NamedTuple

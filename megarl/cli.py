@@ -1,7 +1,5 @@
 """The command line: megarl train | sft | eval | study CONFIG [section.key=value ...], and the other commands."""
 
-from __future__ import annotations
-
 if __name__ == "__main__":  # as `python -m megarl`, which prepares the process for the imports below
     import runpy
 

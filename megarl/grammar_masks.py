@@ -5,8 +5,6 @@ is a bit per token (token i is bit i % 8 of byte i // 8), compressed and in base
 mask once, with an index per position: 0 for no mask, else 1 + its place among the masks.
 """
 
-from __future__ import annotations
-
 import base64
 import sys
 import zlib

@@ -9,7 +9,7 @@ from typing import Any
 from megarl.types import RewardStatus, Sample
 
 
-class Ending(str, Enum):  # noqa: UP042  a user's interpreter may be Python 3.10
+class Ending(str, Enum):  # noqa: UP042  StrEnum would change how a member prints
     """Why a sample has ended. This doesn't say whether it is scored or masked."""
 
     ANSWER = "answer"  # the policy or the environment has finished

@@ -5,8 +5,6 @@ python tools/build_base_model.py init FOLDER           # a random Hugging Face m
 python tools/build_base_model.py data FILE.jsonl       # demonstrations: {"prompt": ..., "response": ...} a line
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -9,8 +9,6 @@ is 1 if a difference exceeds 1e-5, or a default or key of megarl/commands/migrat
 verl's config.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import asyncio

@@ -3,8 +3,6 @@
 python tools/config_reference.py > docs/configuration.md
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import get_args, get_origin
 

@@ -8,8 +8,6 @@ table, and `gpu_check.json` with devices, versions, numbers, limits and errors: 
 docs/gpu_check.md describes the parts.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import importlib
@@ -234,7 +232,7 @@ def devices() -> list[list[str]]:
 def output_of(*command: str) -> str:
     try:
         return subprocess.run(command, capture_output=True, text=True, check=True, cwd=ROOT).stdout.strip()
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""
 
 

@@ -6,6 +6,5 @@ case $settings in *.no-index=*) exit 0 ;; esac
 index=${PIP_INDEX_URL:-$(echo "$settings" | sed -n "s/^\(global\|install\)\.index-url='\(.*\)'/\2/p" | tail -n 1)}
 [ -z "$index" ] || export UV_DEFAULT_INDEX="$index"
 "$1/bin/pip" install -q --no-deps "$(grep '^uv==' "$2")" || exit 0
-# Only pip can be told to ignore that megatron-core asks for Python 3.12.
-grep -v '^megatron-core==' "$2" | "$1/bin/uv" pip install -q --python "$1" --no-deps --compile-bytecode -r - 2>/dev/null \
+"$1/bin/uv" pip install -q --python "$1" --no-deps --compile-bytecode -r "$2" 2>/dev/null \
     || echo "uv can't install the lock here; pip takes a few minutes longer"

@@ -15,7 +15,7 @@ from typing import Any
 
 ROOT = Path(__file__).parents[1]
 UV = [sys.executable, "-m", "uv", "pip", "compile", "--quiet", "--no-header", "--no-annotate", "--no-python-downloads"]
-PLATFORM = ["--python-version=3.12", "--python-platform=x86_64-manylinux_2_34"]
+PLATFORM = ["--python-version=3.14", "--python-platform=x86_64-manylinux_2_34"]
 GPU_EXTRAS = ("gpu", "cluster", "wandb", "s3", "report")
 CPU_EXTRAS = ("cpu", "cluster", "wandb", "s3", "mcp", "study", "report", "docs", "dev")
 # PyPI's builds of these don't load beside a CPU build of torch, and megarl runs without them.

@@ -8,8 +8,6 @@ the vocabulary stay; all other sizes shrink. OUT gets MODEL's tokenizer, if it h
 text model alone.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

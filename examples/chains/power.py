@@ -3,8 +3,6 @@
 python examples/chains/power.py
 """
 
-from __future__ import annotations
-
 import json
 from itertools import product
 from pathlib import Path

@@ -6,8 +6,6 @@ It trains only what rescue.json lacks, and continues after an interruption. SFT 
 updates and the same learning rate, exactly the solutions that the hook has added in the run with its seed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

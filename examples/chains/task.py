@@ -14,8 +14,6 @@ A hard problem is a chain of the greatest length from the rarest third of the op
 solves one. train_hard_N.jsonl is the training set with N% of its problems replaced by hard ones.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

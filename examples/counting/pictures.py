@@ -1,7 +1,5 @@
 """Pictures of circles to count, and the reward for a count."""
 
-from __future__ import annotations
-
 import math
 import random
 import re

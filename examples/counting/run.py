@@ -5,8 +5,6 @@
 The same command continues after an interruption.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """MAWPS and SVAMP as the study uses them, their overlap, and the baselines that need no training."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import operator

@@ -1,7 +1,5 @@
 """Print the outcomes of plan.md from the stored results: python -m examples.mawps.report [FOLDER]"""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

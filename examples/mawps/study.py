@@ -6,8 +6,6 @@ A source is a file, or a hub data set as NAME:SPLIT+SPLIT. The same command cont
 unfinished training starts again, so that its CPU time is that of one attempt.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

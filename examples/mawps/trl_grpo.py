@@ -3,8 +3,6 @@
 PYTHONPATH=.venv/trl python -m examples.mawps.trl_grpo examples/mawps/rl.yaml [section.key=value ...]
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

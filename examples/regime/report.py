@@ -5,8 +5,6 @@
 The overrides are those that train.py was given. A comparison is left out until all of its planned runs have finished.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

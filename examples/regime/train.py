@@ -5,8 +5,6 @@
 With study.results=null it trains all of them again. The same command continues after an interruption.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -6,8 +6,6 @@ The parts are pilot, untrained, and ARM_SEED, such as opsd_0; the default is all
 results/, and is not run again. An interrupted one continues from its checkpoint. The tables are printed at the end.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

@@ -3,8 +3,6 @@
 python -m examples.skipping.study [--report]
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

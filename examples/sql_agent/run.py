@@ -6,8 +6,6 @@ The warm start shows right statements and five kinds of mistakes. All seeds shar
 an interruption.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -3,8 +3,6 @@
 python examples/stories/problems.py [FOLDER]   # prints the best fixed rules; writes the problems to FOLDER
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import operator

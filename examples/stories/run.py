@@ -6,8 +6,6 @@ The overrides apply to rl.yaml; paths are relative to the checkout. The same com
 Each model's responses go to results.json in run.dir.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -6,8 +6,6 @@ The task is to add three-digit numbers. A quarter of the demonstrations call the
 The same command continues after an interruption.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """What the function recipe.group_hook returns to add samples to a group."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
 

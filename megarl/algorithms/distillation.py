@@ -1,7 +1,5 @@
 """The KL from the policy to a teacher of whom only the likeliest tokens are known."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

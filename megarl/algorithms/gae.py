@@ -1,7 +1,5 @@
 """The critic's side of PPO: generalised advantages from values, whitening, and the value loss."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -3,8 +3,6 @@
 The losses are sums over tokens, not means, because the tokens' weights already contain the denominator.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

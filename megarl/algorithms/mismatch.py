@@ -5,8 +5,6 @@ training", 2025; IcePop: Ling team, 2025, arXiv 2510.18855; rejection by sequenc
 "When speed kills stability", 2025.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

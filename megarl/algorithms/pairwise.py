@@ -1,7 +1,5 @@
 """Iterative DPO: the first correct against the first wrong sample of each prompt (arXiv 2305.18290, equation 7)."""
 
-from __future__ import annotations
-
 import torch
 import torch.nn.functional as F
 from torch import Tensor

@@ -4,8 +4,6 @@ Rank 0 makes the plan deterministically, from lengths, shared prefixes and which
 gets the plan and its own sequences.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from bisect import bisect_right

@@ -4,8 +4,6 @@ The embeddings of a batch's distinct images are numbered from 0. Where embedding
 -1 - r. Two contexts then read the same tokens only if they see the same images.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cached_property
 

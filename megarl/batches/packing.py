@@ -1,7 +1,5 @@
 """Lay a micro-batch out: packed into one row without padding, or padded, and as a prefix tree or unrolled."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
@@ -132,7 +130,7 @@ def segments_of(batch: Batch, sequences: list[int], share: bool) -> Segments:
     """
     tree, contexts = PrefixTree(share), [batch.contexts(i) for i in sequences]
     starts, prompts = batch.cu_seqlens[sequences].tolist(), batch.prompt_index[sequences].tolist()
-    by_prompt = share and all(map(_is_single_turn, contexts, batch.prompt_lengths[sequences].tolist()))
+    by_prompt = share and all(map(_is_single_turn, contexts, batch.prompt_lengths[sequences].tolist(), strict=True))
     for i, (sequence, start) in enumerate(zip(contexts, starts, strict=True)):
         if by_prompt and i and prompts[i] != prompts[i - 1]:
             tree.forget()

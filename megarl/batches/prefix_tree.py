@@ -4,8 +4,6 @@ A slot reads one token and predicts the next one of its context. Two slots that 
 hidden state, so one can stand in for the other as context. Every prediction in the loss has a slot of its own.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from itertools import pairwise
 from typing import NamedTuple

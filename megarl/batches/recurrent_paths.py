@@ -4,8 +4,6 @@ A convolution repeats only the last tokens before each segment. A scan repeats a
 part behind a longer one, they start from its final state instead, which takes one more call of the kernel.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import groupby
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A step's samples on their way to the ranks: selected for the loss on rank 0, packed, and made into a Batch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

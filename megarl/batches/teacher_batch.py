@@ -1,7 +1,5 @@
 """The sequences that a teacher scores in self-distillation: each one's teacher prompt, and then its own response."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Count the tokens of prefix trees without building each one: a plan tries many selections of the same sequences."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Convert a model between a Hugging Face folder and a Megatron distributed checkpoint, or dequantize it."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

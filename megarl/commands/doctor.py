@@ -3,8 +3,6 @@
 Packages that are slow or dangerous to import are only looked up. If torch can't be imported, the report says so.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -1,7 +1,5 @@
 """For megarl doctor: which code each part of a run will use on this machine, and whether it works."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Layout of every --help: paragraphs as wide as the terminal, examples as they are written."""
 
-from __future__ import annotations
-
 import argparse
 
 

@@ -1,7 +1,5 @@
 """The first seconds of a slow command: it says what it is doing, and then imports torch."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

@@ -4,8 +4,6 @@ They share the imports of torch and transformers, and import Megatron or vLLM wh
 come before those checks, so they inherit no data, no threads and none of the user's code.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

@@ -5,8 +5,6 @@ Their metrics, samples, weights and optimizer states are compared, bit for bit. 
 changing orders, only prompts are, and whether a resumed run learns from the samples that it had.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """megarl eval --responses: grade a folder's stored responses with a config's reward, and list what changes."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Sequence
@@ -50,7 +48,7 @@ def regrade(config: Config, folder: Path, steps: range | None, kinds: Sequence[s
             for file in files:
                 before = by_prompt(row for row in read_samples(file, remarks) if row.kind in kinds)
                 after = regrader.regraded(before, _steps_done(file))
-                changed.writelines(map(changes.add, chain(*before), chain(*after)))
+                changed.writelines(map(changes.add, chain(*before), chain(*after), strict=True))
                 evaluation = after if file.kind == "eval" else evaluation
         if len({*map(len, evaluation)}) > 1:  # a crash has cut the last problem short
             evaluation = [group for group in evaluation if len(group) == len(evaluation[0])]

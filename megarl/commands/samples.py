@@ -1,7 +1,5 @@
 """megarl samples: write the samples of a run or an evaluation as one table, or the best ones as data for sft."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The options by which `megarl samples` and `megarl eval --responses` choose among a folder's samples."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

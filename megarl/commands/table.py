@@ -1,7 +1,5 @@
 """The table of commands: for each its help, its arguments and the function that runs it."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable

@@ -5,8 +5,6 @@ layers. The rules are those of Transformer Engine 2.17 for training on packed se
 `nvte_get_fused_attn_backend`); check them when it is upgraded.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 from dataclasses import dataclass

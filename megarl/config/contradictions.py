@@ -1,7 +1,5 @@
 """Contradictions between the sections of a configuration, each as one line that names the keys and the fix."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from megarl.config.combined import Sections

@@ -1,7 +1,5 @@
 """The config section `data`."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from os.path import expanduser

@@ -1,7 +1,5 @@
 """The engines' settings that a GPU of some compute capability can't run, by vLLM's choices of kernels."""
 
-from __future__ import annotations
-
 from megarl.config.rollout import RolloutConfig
 from megarl.models.architecture import Architecture
 from megarl.models.families.deepseek_v3 import DeepseekV3

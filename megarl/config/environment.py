@@ -1,7 +1,5 @@
 """The config section `environment`."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Any, Literal
@@ -118,7 +116,7 @@ class EnvironmentConfig(Section):
         None, description="an environment of the verifiers library: taskset, env, agent"
     )
     python: Runtime[PathText | None] = Field(
-        None, description="interpreter that runs your function, Python 3.10 or later; null: megarl's"
+        None, description="interpreter that runs your function, Python 3.11 or later; null: megarl's"
     )
     seconds: Changeable[float] = Field(
         60, gt=0, description="timeout for the environment's reply, such as for each tool call"

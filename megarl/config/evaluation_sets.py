@@ -1,7 +1,5 @@
 """The evaluation sets that data.eval names, each with a name and a source."""
 
-from __future__ import annotations
-
 import re
 from os.path import expanduser
 from pathlib import Path

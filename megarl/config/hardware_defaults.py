@@ -1,7 +1,5 @@
 """The values that follow from this machine's GPUs: the default precision, and how many engines they hold."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The learner's section of a configuration: parallel layout, micro-batches, memory, and Megatron's options."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, Literal
 

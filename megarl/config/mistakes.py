@@ -1,11 +1,9 @@
 """Validation of plain values, with one line for each mistake."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection
 from types import NoneType
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 from pydantic import BaseModel, ValidationError
 
@@ -13,11 +11,10 @@ from megarl.recipes.recipe import nearest
 from megarl.runtime.messages.secrets import public
 from megarl.types import UserError
 
-Model = TypeVar("Model", bound=BaseModel)
 ADVICE = {"bool_type": ", true or false", "string_type": "; put it in quotes"}
 
 
-def validated(model: type[Model], values: Any, prefix: tuple[str, ...] = ()) -> Model:
+def validated[Model: BaseModel](model: type[Model], values: Any, prefix: tuple[str, ...] = ()) -> Model:
     """Validate plain values as a section, or a section of sections. Raises UserError, a line per mistake, with its key.
 
     `prefix`: where the section stands in the file.

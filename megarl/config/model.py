@@ -1,7 +1,5 @@
 """The config section `model`."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import Field, FieldSerializationInfo, field_serializer, field_validator

@@ -4,8 +4,6 @@ Source: arXiv 2504.11343. "paper" is what its text says, "minimal_rl" what its r
 in which the two differ are `VARIANTS` of `recipes/published.py`.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping
 from typing import Any

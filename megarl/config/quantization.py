@@ -1,7 +1,5 @@
 """FP8 rollout: which layers vLLM quantizes, and the shapes that its kernels need."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatch

@@ -1,7 +1,5 @@
 """The config section `reward`."""
 
-from __future__ import annotations
-
 import re
 from typing import Literal
 
@@ -119,7 +117,7 @@ class RewardConfig(Section):
         False, description="TRL functions get messages even if the prompt column holds texts"
     )
     python: Runtime[PathText | None] = Field(
-        None, description="interpreter that runs your functions, Python 3.10 or later; null: megarl's"
+        None, description="interpreter that runs your functions, Python 3.11 or later; null: megarl's"
     )
     lenient: Controlled[bool] = Field(False, description="math: without a box, take the last stated answer")
     allow_code_execution: bool = Field(

@@ -1,7 +1,5 @@
 """The config sections of generation: `rollout` and `eval`."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from pydantic import Field, field_serializer, field_validator, model_validator

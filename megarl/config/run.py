@@ -1,7 +1,5 @@
 """The config section `run`."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """What a reward's scores and its notion of correctness can't do together with the recipe, or leave ambiguous."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from megarl.config.combined import Sections

@@ -1,7 +1,5 @@
 """Where the learner can compute common prefixes once, and the branching episode that memory budgets assume."""
 
-from __future__ import annotations
-
 from megarl.config import Config
 from megarl.config.learner import LearnerConfig
 from megarl.models.architecture import Architecture

@@ -1,7 +1,5 @@
 """The configs and the model that come with megarl, which can be named from any folder."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The config section `tasks`. A task has the keys in which it differs from the top-level sections."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The config section `teacher`."""
 
-from __future__ import annotations
-
 import re
 
 from pydantic import Field, model_validator

@@ -4,8 +4,6 @@ megarl owns the arguments that decide which policy is sampled, where the weights
 change speed, memory or rounding, and may be set.
 """
 
-from __future__ import annotations
-
 import ast
 import difflib
 import importlib.util

@@ -1,7 +1,5 @@
 """YAML 1.2 with its core schema, by ruamel.yaml: decimal numbers, true and false, null; other scalars are text."""
 
-from __future__ import annotations
-
 import io
 import re
 import sys

@@ -1,7 +1,5 @@
 """Work through a stream of rows in blocks, on several cores."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal
@@ -10,20 +8,19 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 from megarl.data.problems import BLOCK, BLOCK_BYTES
 from megarl.runtime.cgroups import cores
 from megarl.runtime.distributed.rank import end_with_parent
 from megarl.types import UserError
 
-Row, Part, Result = TypeVar("Row"), TypeVar("Part"), TypeVar("Result")
 OWN_BLOCKS = 4  # are done without workers, which a small source doesn't need
 MOST_WORKERS = 4  # more would wait for the process that reads the rows
 _function: Callable[[Any], Any]  # of a worker
 
 
-def blocks_of(rows: Iterable[Row], size: Callable[[Row], int]) -> Iterator[list[Row]]:
+def blocks_of[Row](rows: Iterable[Row], size: Callable[[Row], int]) -> Iterator[list[Row]]:
     """Yield the rows in blocks, as large as those of `Problems`."""
     block, held = list[Row](), 0
     for row in rows:
@@ -36,7 +33,7 @@ def blocks_of(rows: Iterable[Row], size: Callable[[Row], int]) -> Iterator[list[
         yield block
 
 
-def mapped(
+def mapped[Row, Part, Result](
     function: Callable[[list[Part]], list[Result]], blocks: Iterator[list[Row]], part: Callable[[Row], Part]
 ) -> Generator[tuple[Row, Result]]:
     """Yield each row, in order, with the function's result for its `part`.

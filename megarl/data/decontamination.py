@@ -12,8 +12,6 @@ relatively prime positive integers". An evaluation problem of fewer than `n` wor
 Instructions are not part of a problem: "What is 2+3? Think step by step." is the same as "What is 2+3?".
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import unicodedata

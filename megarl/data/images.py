@@ -4,8 +4,6 @@ In a message's text, MARK stands where an image goes, as in verl's data sets. Im
 written to a cache, under their digest.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

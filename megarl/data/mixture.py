@@ -1,7 +1,5 @@
 """Divide each step's prompts among the sources of a mixture, so that each has its share over the run."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import NamedTuple

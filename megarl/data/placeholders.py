@@ -1,7 +1,5 @@
 """The placeholders of data.prompt_template and data.system_prompt: {problem} and {row.COLUMN}. Other braces stay."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The rows of a data set, read once and kept in a file; memory holds only their places in it."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -18,7 +16,7 @@ from itertools import pairwise
 from json.encoder import encode_basestring_ascii
 from operator import attrgetter
 from pathlib import Path
-from typing import IO, Any, NamedTuple, TypeVar, overload
+from typing import IO, Any, NamedTuple, overload
 
 import numpy as np
 
@@ -31,7 +29,6 @@ from megarl.types import Image, Prompt
 BLOCK = 1024  # rows written at a time, and read at a time when iterating over all
 BLOCK_BYTES = 1 << 25  # a block ends earlier if its rows take this much
 Told = list[str]  # what makes a problem: its source, id, text, answer and, if it has any, columns
-T = TypeVar("T")
 STORABLE = {  # all that rows and derived results may be made of, in a file that someone else may have written
     *("builtins.range", "collections.Counter", "array.array", "array._array_reconstructor", "decimal.Decimal"),
     *(f"datetime.{name}" for name in ("date", "time", "datetime", "timedelta", "timezone")),
@@ -172,7 +169,7 @@ class Problems(Sequence[Problem]):
             yield range(start, stop)
             start = stop
 
-    def remembered(self, key: Hashable, check: Callable[[], T]) -> T:
+    def remembered[T](self, key: Hashable, check: Callable[[], T]) -> T:
         """Return the result of a check that depends only on these problems and on `key`, and report its findings."""
         if key in self.derived:
             for finding in self.derived[key][1]:

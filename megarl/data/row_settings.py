@@ -1,7 +1,5 @@
 """The columns that belong to a row's prompt beside its own: `system`, `tools` and `chat_template_kwargs`."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The problems and prompts of a config's tasks, one task after the other."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 

@@ -34,7 +34,7 @@ from megarl.environments.messages import (
 from megarl.environments.tools.loop import ToolLoop, load_tools
 from megarl.environments.tools.tool import Offer, ToolUnavailable
 from megarl.environments.verifiers.adapter import Adapter
-from megarl.plugins.loader import Unusable, first_line, load_function, number_of
+from megarl.plugins.loader import Unusable, first_line, load_function, number_of, user_signature
 from megarl.runtime.messages.secrets import print_traceback, redacted
 from megarl.runtime.signals import signals_like_sigterm
 from megarl.sample_endings import Ending
@@ -54,7 +54,7 @@ def load(name: str) -> Callable[[Episode], Any]:
     if not inspect.iscoroutinefunction(function):
         raise Unusable(f"environment.name={name}: write it as `async def {name.partition(':')[2]}(episode)`")
     try:
-        inspect.signature(function).bind("episode")
+        user_signature(function).bind("episode")
     except TypeError as error:
         raise Unusable(f"environment.name={name} must be callable with an episode alone: {error}") from None
     return function

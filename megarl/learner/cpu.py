@@ -7,8 +7,6 @@ Megatron falls back to its own or torch's versions of them. With a GPU present i
 
 # mypy: ignore-errors
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sys

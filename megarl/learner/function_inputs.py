@@ -1,7 +1,5 @@
 """The arguments of custom functions that take all ranks to provide. Only a function that asks for them pays."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 

@@ -1,7 +1,5 @@
 """Builds the learner's models on one rank, and gives their weights to checkpoints, exports and weight syncs."""
 
-from __future__ import annotations
-
 import gc
 import math
 import time

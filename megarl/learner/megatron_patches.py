@@ -3,8 +3,6 @@
 runtime/libraries/patch_targets.py lists these and all others. `cpu.py` adapts torch.
 """
 
-from __future__ import annotations
-
 import logging
 import weakref
 from collections.abc import Callable

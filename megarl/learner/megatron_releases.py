@@ -1,7 +1,5 @@
 """What only some supported releases of megatron-core need. Each function says when it can be deleted."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from megatron.core.transformer import multi_latent_attention

@@ -1,12 +1,9 @@
 """The ranks: process groups from the launcher's environment, this rank's place in them, and decisions shared by all."""
 
-from __future__ import annotations
-
 import datetime
 import os
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TypeVar
 
 import torch
 import torch.distributed as dist
@@ -21,7 +18,6 @@ from megarl.runtime.distributed.authentication import authenticate_ranks
 from megarl.runtime.distributed.rendezvous import init_process_group
 from megarl.types import UserError
 
-T = TypeVar("T")
 TIMEOUT_MINUTES = 60  # of collectives
 TIMEOUT = datetime.timedelta(minutes=TIMEOUT_MINUTES)
 PATIENCE = datetime.timedelta(days=20)
@@ -132,25 +128,25 @@ class Mesh:
         """Whether this rank reports for its replica of the model; all ranks of the last stage have the same results."""
         return self.is_last_stage and self.tp_rank == self.cp_rank == 0
 
-    def broadcast(self, value: T | None) -> T:
+    def broadcast[T](self, value: T | None) -> T:
         """Rank 0's value, on every rank; the others pass None."""
         box = [value]
         dist.broadcast_object_list(box, src=0, group=self.control)
         return box[0]  # type: ignore[return-value]
 
-    def gather(self, value: T) -> list[T]:
+    def gather[T](self, value: T) -> list[T]:
         """Every rank's value, in rank order, on every rank."""
         box: list[T] = [value] * self.world_size
         dist.all_gather_object(box, value, group=self.control)
         return box
 
-    def collect(self, value: T) -> list[T] | None:
+    def collect[T](self, value: T) -> list[T] | None:
         """Every rank's value, in rank order, on rank 0; None elsewhere."""
         box: list[T] | None = [value] * self.world_size if self.rank == 0 else None
         dist.gather_object(value, box, dst=0, group=self.control)
         return box
 
-    def scatter(self, parts: Iterable[T] | None) -> T:
+    def scatter[T](self, parts: Iterable[T] | None) -> T:
         """Return this replica's part of rank 0's `parts`, one for each replica of the model; other ranks pass None.
 
         Rank 0 takes one part at a time and sends it to one rank of the replica, which passes it on to the others.

@@ -1,7 +1,5 @@
 """Lend GPU memory while it is unused: tensors move to the host, and later back to where they were."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Give Megatron's optimizers their whole state from the start, whichever Adam holds it."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from functools import partial

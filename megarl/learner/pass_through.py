@@ -5,8 +5,6 @@ that megatron_fields.json lists change speed, memory or rounding, and may be set
 added is refused until someone has reviewed it, and a run warns if that field, or another default, may be in effect.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import enum

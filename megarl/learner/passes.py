@@ -1,7 +1,5 @@
 """Run a model over micro-batches, forward only or forward and backward, with Megatron's schedule."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """Rank 0 plans a step's updates and micro-batches for the learner's layout, and sends each rank its sequences."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from megarl.algorithms.loss import skips_zero_advantage

@@ -3,8 +3,6 @@
 The routes of a step can take tens of GiB. They travel as small tensors, so no rank holds a second copy of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Work that each rank does by itself, and for as long as its bytes take: any rank's progress counts on all."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -1,7 +1,5 @@
 """A model with its gradients and its optimizer: the policy, or the critic."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from typing import Any

@@ -1,7 +1,5 @@
 """Megatron's configs of gradient reduction and of the optimizer. `sharded`: with its distributed optimizer."""
 
-from __future__ import annotations
-
 import torch
 from megatron.core.distributed import DistributedDataParallelConfig
 from megatron.core.optimizer import OptimizerConfig

@@ -1,7 +1,5 @@
 """Keeps what `megarl replay` needs to repeat a step that went wrong."""
 
-from __future__ import annotations
-
 import math
 import os
 import shlex

@@ -15,8 +15,6 @@ An engine whose tokens don't follow its own log-probs (learner/checks/sampler_ch
 since that test already excludes chance. It may need many steps, so its second failure stops the run, however late.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 

@@ -1,7 +1,5 @@
 """Before a run's first update: report the kernels that the learner has replaced, and check its backward pass."""
 
-from __future__ import annotations
-
 import random
 import socket
 

@@ -1,7 +1,5 @@
 """The state of the RL loop that a checkpoint holds besides models and optimizers, in state.json."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any

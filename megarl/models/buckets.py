@@ -1,7 +1,5 @@
 """Group tensors into buckets, for callers that can't hold them all at once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from torch import Tensor

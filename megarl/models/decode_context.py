@@ -4,8 +4,6 @@ Latent attention (MLA) has one such head, the latent. The weights are sharded as
 capacity of the whole cache.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from megarl.runtime.messages.terminal import note

@@ -1,7 +1,5 @@
 """Which library moves tokens to their experts: NCCL's all-to-all, or one behind Megatron's flex dispatcher."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

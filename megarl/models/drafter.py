@@ -4,8 +4,6 @@ A drafter is a few decoder layers that read the outputs of some of the policy's 
 draft. DFlash and DSpark draft a whole block in one pass.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path

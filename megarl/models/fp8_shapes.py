@@ -1,7 +1,5 @@
 """The shapes that the learner's FP8 GEMMs need of a rank's shard of each linear layer."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ A known key is read into the `Architecture` (or by transformers, for the rotary 
 model computes, or is allowed only at the values that mean what the family computes anyway.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Tensor parallelism cuts each of a row's Hugging Face tensors, or each section of
 A rank's shard is its parts, packed into one tensor. A family with another packing subclasses `Layout`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import ClassVar, Protocol

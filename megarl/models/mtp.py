@@ -4,8 +4,6 @@ It is one more decoder layer, whose input joins the last hidden state with the n
 output layer are the policy's: the copies that some checkpoints hold are not read.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from functools import cache

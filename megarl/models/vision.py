@@ -1,7 +1,5 @@
 """A multimodal folder's vision encoder, which is frozen: its tensors, and how the text model takes its outputs."""
 
-from __future__ import annotations
-
 import math
 from copy import deepcopy
 from dataclasses import replace

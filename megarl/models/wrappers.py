@@ -5,8 +5,6 @@ learner, planner and weight sync see a causal LM of the text model's family, und
 engines, unless a run has images.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from copy import deepcopy

@@ -4,8 +4,6 @@ A running job checks the `Jump` rows in alarms.py, and the `Rule` rows in trends
 check the `Rule` rows on the recorded metrics. None of them is harmful: the rules that stop a run are in stop_rules.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from itertools import pairwise

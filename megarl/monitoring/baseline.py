@@ -5,8 +5,6 @@ critic's head start, warm-up, reference resets and staleness, which also rises w
 weights by about the learning rate, so the distance is measured as the sum of the learning rates in between.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import deque

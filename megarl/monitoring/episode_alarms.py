@@ -1,7 +1,5 @@
 """The alarms about failed set-ups, a tool that nearly always fails, and scored failures that are the rule."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from functools import partial

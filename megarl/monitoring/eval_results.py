@@ -1,7 +1,5 @@
 """The results of `megarl eval`, from its samples: for eval.json, and as a table."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Metrics of a step's samples and updates."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from typing import Any

@@ -1,7 +1,5 @@
 """Log a run to an MLflow server; the only file that imports mlflow."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import re

@@ -1,7 +1,5 @@
 """The metrics that a user's objective returns. It is called again for them, on the CPU, so no pass waits for a GPU."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from megarl.algorithms.custom import by_response, custom_function, response_places

@@ -15,8 +15,6 @@ have the width of as many draws as there are problems or samples. Near 1, the va
 value (1 - value), so its interval over samples is cut to that width plus 1.96 standard deviations.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass

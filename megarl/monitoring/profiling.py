@@ -1,7 +1,5 @@
 """Traces of some steps, for Perfetto: what each rank and engine does when, and on a GPU what holds its memory."""
 
-from __future__ import annotations
-
 import gzip
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """What a terminal shows while a run goes on: bars with time left for steps and phases."""
 
-from __future__ import annotations
-
 import time
 from statistics import mean
 

@@ -1,7 +1,5 @@
 """Serves the metrics of the last step to Prometheus, at http://HOST:PORT/metrics."""
 
-from __future__ import annotations
-
 import re
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, start_http_server

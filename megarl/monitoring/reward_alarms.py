@@ -1,7 +1,5 @@
 """Warn when a run's rewards can't be trusted: the verifier fails often, or no response has the required form."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Hashable, Sequence
 

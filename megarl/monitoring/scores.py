@@ -1,7 +1,5 @@
 """Mean scores, of all responses and by term, task and data source."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Which metrics a step's line shows, in a run's output and in `megarl status`."""
 
-from __future__ import annotations
-
 import math
 import re
 

@@ -1,7 +1,5 @@
 """The rules that stop a run which learns nothing: its reward gives no verdicts, or its steps make no updates."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import Any

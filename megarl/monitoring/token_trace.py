@@ -1,7 +1,5 @@
 """Per-token values of some of a step's samples, such as ratio and advantage; the report colours the tokens by them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from typing import Any

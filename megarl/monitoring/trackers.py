@@ -1,7 +1,5 @@
 """TensorBoard, Prometheus, W&B and MLflow, each fed by a thread of its own: none can stop a run or hold it up."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

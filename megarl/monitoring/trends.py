@@ -1,7 +1,5 @@
 """Applies the table's rules to a running job after each step, and reports an alarm when it begins."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Iterator

@@ -5,8 +5,6 @@ it runs here. Standard input has a line of JSON with the arguments of wandb.init
 Standard output gets only the reason of a failure; standard error is logs/wandb.log.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys
@@ -36,7 +34,7 @@ def check_wandb(project: str) -> None:
     for name in (name for name in os.environ if name.startswith("WANDB_")):
         try:
             settings.update_from_env_vars({name: os.environ[name]})
-        except (wandb.Error, ValueError):  # its message repeats the value
+        except wandb.Error, ValueError:  # its message repeats the value
             raise UserError(f"run.wandb_project is set, but wandb refuses {name}; correct or unset it") from None
 
 

@@ -4,8 +4,6 @@ They compute in float32, one sequence at a time, so no state passes from one pac
 runs use them in place of that library's kernels.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 

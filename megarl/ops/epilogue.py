@@ -1,7 +1,5 @@
 """The loss of each token from its log-prob: clip rule, KL and entropy, with their derivatives, in one pass."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

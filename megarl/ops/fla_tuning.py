@@ -1,7 +1,5 @@
 """Keep flash-linear-attention 0.5 from compiling and tuning its kernels again for each length of a micro-batch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any

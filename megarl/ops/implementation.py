@@ -1,7 +1,5 @@
 """The choice of implementation: Triton's kernels and Transformer Engine's layers on a GPU, plain torch elsewhere."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec

@@ -5,8 +5,6 @@ one all-gather and a merge in rank order make the result bitwise the same on all
 tiles again, so no tensor of the logits' size is kept. `linear_loss.py` saves this extra GEMM where the loss allows it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

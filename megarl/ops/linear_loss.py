@@ -5,8 +5,6 @@ and the tile's gradient are known. The logits are computed in the blocks of `lin
 bitwise equal log-probs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

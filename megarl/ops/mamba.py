@@ -4,8 +4,6 @@ fp32 runs use torch on GPUs too, since those kernels would multiply in TF32. A p
 a prefix tree, sees only its own context.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any

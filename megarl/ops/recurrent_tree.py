@@ -4,8 +4,6 @@ On a tree, a layer saves each token's inputs once, and the states that are hande
 call's paths again and repeats its forward pass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial

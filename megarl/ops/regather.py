@@ -1,7 +1,5 @@
 """Gather rows for a kernel without keeping the copies until the backward pass."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

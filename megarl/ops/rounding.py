@@ -1,7 +1,5 @@
 """Adding a small correction to a bf16 tensor without losing it."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

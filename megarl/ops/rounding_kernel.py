@@ -1,7 +1,5 @@
 """`rounding.add_stochastically` in place, as one Triton kernel, for code that Inductor doesn't fuse."""
 
-from __future__ import annotations
-
 import torch
 import triton
 import triton.language as tl

@@ -1,8 +1,6 @@
 """Listed tokens of each row in `linear_logprob`'s tiles: sampling and grammar masks, outside of which the logits become
 -inf, and tokens whose log-probs are wanted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Copies between host and device that don't make the host wait: a blocking copy waits for all queued kernels."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """Launch parameters of the kernels and tile sizes of `linear_logprob` and `linear_loss`, by device."""
 
-from __future__ import annotations
-
 from functools import cache
 
 import torch

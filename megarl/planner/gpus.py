@@ -1,7 +1,5 @@
 """The GPUs that the planner knows."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A colocated GPU's memory in each phase of a run, by the arithmetic of memory.py."""
 
-from __future__ import annotations
-
 from megarl.config import Config
 from megarl.planner.memory import PROCESS_GIB, SLEEPING_GIB, Budget, of_rollout, of_update
 

@@ -1,7 +1,5 @@
 """Search the speed settings for the fastest step of each effect on training, by the planner's arithmetic."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -4,8 +4,6 @@
 memory share and the learner's offload level are part of a layout (search.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum

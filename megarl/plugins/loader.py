@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
+import inspect
 import math
 import os
 import re
@@ -25,6 +26,15 @@ FUNCTION = r"[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*:[A-Za-z_]\w*"  # module:function
 ENVIRONMENT = "environment"  # the reward term that is the score of the episode's environment
 NUMBER = r"(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?"
 TERM = re.compile(rf"\s*([-+]?)\s*(-?)\s*(?:({NUMBER})\s*\*\s*)?([A-Za-z_][\w.:]*)\s*(?:\*\s*(-?{NUMBER})\s*)?")
+
+
+def user_signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return a function's signature, also if its annotations name what only a type checker imports."""
+    if sys.version_info < (3, 14):
+        return inspect.signature(function)
+    from annotationlib import Format
+
+    return inspect.signature(function, annotation_format=Format.STRING)
 
 
 def terms(reward: str) -> dict[str, float]:

@@ -5,8 +5,6 @@ token or its sequence, by `recipe.ratio`, and at most LOG_RATIO_LIMIT), and the 
 The loss of the rules in `ops.rules.FUSED_CLIPS` takes the fused kernel instead, which tests compare with these.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple

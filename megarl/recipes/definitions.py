@@ -1,7 +1,5 @@
 """The fields of the built-in recipes, and the variants in which the paper's recipes were published."""
 
-from __future__ import annotations
-
 from typing import Any
 
 _PPO: dict[str, Any] = {"ratio": "token", "clip": "ppo"}

@@ -1,7 +1,5 @@
 """The teacher prompts that recipe.teacher_prompt can name, in the words of their authors."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -6,8 +6,6 @@ dimensions count as columns. A process holds one box of a tensor, so a tensor wh
 counts as several, `NAME#0`, `NAME#1`, ..., each with its own rows of the whole.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

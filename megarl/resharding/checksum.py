@@ -5,8 +5,6 @@ and its column. So the checksums of any shards add up to that of the tensor. A f
 slice in the wrong place does with overwhelming probability.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from functools import lru_cache

@@ -4,8 +4,6 @@ Planning is a pure function. A round is one all-to-all among *endpoints*. The ra
 that shares a rank's GPU receives through that rank; every other worker is an endpoint of its own.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Sequence

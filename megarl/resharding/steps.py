@@ -1,7 +1,5 @@
 """A plan as each endpoint carries it out: for every round, where its slices lie in its outbox and inbox."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass, field

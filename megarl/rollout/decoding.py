@@ -1,7 +1,5 @@
 """Decodes responses to the text that rewards judge and samples keep, as it reads within the whole conversation."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from typing import Any

@@ -3,13 +3,11 @@
 A *draw* is one batch of samples: n responses to each of several prompts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 
@@ -26,7 +24,6 @@ from megarl.run.stopping import got_sigterm
 from megarl.runtime.batcher import Batcher
 from megarl.types import FEEDBACK, Prompt, SampleGroup
 
-T = TypeVar("T")
 ADDED = "added"  # the first element of the seed of the samples that recipe.group_hook adds
 
 
@@ -234,7 +231,7 @@ def is_bitwise(config: Config) -> bool:
     return config.is_reproducible and not torch.cuda.is_available()
 
 
-async def gather_draws(config: Config, draws: Iterable[Awaitable[T]]) -> list[T]:
+async def gather_draws[T](config: Config, draws: Iterable[Awaitable[T]]) -> list[T]:
     """Await draws of samples concurrently, and return their results in order.
 
     A bitwise reproducible run awaits them one after another, because timing would otherwise decide the batches.
@@ -244,7 +241,7 @@ async def gather_draws(config: Config, draws: Iterable[Awaitable[T]]) -> list[T]
     return await gather_or_cancel(draws)
 
 
-async def gather_or_cancel(draws: Iterable[Awaitable[T]]) -> list[T]:
+async def gather_or_cancel[T](draws: Iterable[Awaitable[T]]) -> list[T]:
     """Await draws concurrently, and return their results in order. If one fails, the others are cancelled."""
     tasks = [asyncio.ensure_future(draw) for draw in draws]
     try:

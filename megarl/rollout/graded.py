@@ -5,8 +5,6 @@ which step_000041 has its response. Responses that the journal lacks, those of p
 line's "verdicts" are what a resumed run takes instead of grading again; earlier releases didn't write them.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import astuple
@@ -95,7 +93,7 @@ def recorded_verdicts(
     try:
         status = (file := files_of(folder, requests[0].step)[0]).stat()
         known = _verdicts_in(file, (status.st_ino, status.st_size, status.st_mtime_ns))
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return {}
     keys = {place: (requests[place].seed, _digest(response.token_ids)) for place, response in responses.items()}
     groups = (range(first, first + group) for first in range(0, len(requests), group))
@@ -158,7 +156,7 @@ def read_graded(folder: Path, step: int) -> Rollout:
         raise UserError(
             f"{error.filename} can't be read: {error.strerror}; a checkpoint may have replaced it"
         ) from None
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         raise UserError(
             f"{graded} is damaged, or {journaled.name} lacks its responses; replay an earlier --step"
         ) from None

@@ -1,7 +1,5 @@
 """Decodes responses on a thread and hands them to the reward pool, while others are still being generated."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -1,12 +1,10 @@
 """How learner and engines share GPUs: when weights are synced, the learner offloads, and engines wake and sleep."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn, TypeVar
+from typing import TYPE_CHECKING, NoReturn
 
 import torch
 
@@ -27,7 +25,6 @@ if TYPE_CHECKING:
     from megarl.learner.learner import Learner
     from megarl.learner.mesh import Mesh
 
-T = TypeVar("T")
 Weights = Callable[[], AbstractContextManager[Source]]  # its context yields this rank's weight shards; collective
 SYNC_RETRIES = 1  # how many times a failed weight sync is repeated
 
@@ -116,7 +113,7 @@ class Placement(ABC):
                 self.weight_sync.run(source, paused_engines)
                 self._command(lambda _: pause.close())
 
-    def _command(self, work: Callable[[RolloutPool], T]) -> T | None:
+    def _command[T](self, work: Callable[[RolloutPool], T]) -> T | None:
         """On rank 0, call `work` with the pool and return its result, unless the rollout has been abandoned.
 
         All ranks raise its WeightTransferError. Any other error goes to `on_error`, and abandons the rollout.

@@ -1,7 +1,5 @@
 """Samples probes: responses of chosen engines under the current weights, whose log-probs the learner checks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Puts another text in the place of a prompt's problem, for recipe.group_hook and recipe.teacher_prompt."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from megarl.config import DataConfig

@@ -1,7 +1,5 @@
 """Grade stored responses again, without an engine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack
@@ -76,7 +74,7 @@ class Regrader:
             score_unscored(of_task, task.reward.truncated_score)
             if is_evaluation and counts_votes:
                 self._pools[name].count_votes(of_task).result()
-        graded = [*map(with_verdicts, graded, scored)]
+        graded = [*map(with_verdicts, graded, scored, strict=False)]
         return scored_as_a_whole(graded, self._config.truncated_scores) if is_evaluation else graded
 
     def _submit(self, rows: StoredGroup, prompt: Prompt, state: TrainerState) -> list[Future[Verdict] | None]:

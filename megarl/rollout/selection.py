@@ -1,7 +1,5 @@
 """Filters a step's samples and computes their advantages, and provides the arguments of the user's custom functions."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Sequence

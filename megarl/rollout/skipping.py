@@ -3,8 +3,6 @@
 It is GRESO (arXiv 2506.02177) with fixed probabilities, so a step's prompts follow from the seed and earlier results.
 """
 
-from __future__ import annotations
-
 import base64
 import random
 import zlib

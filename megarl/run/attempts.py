@@ -7,8 +7,6 @@ Each file has one writer, since appends of several nodes may overwrite each othe
 is left out: it is never a reason to end a run.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

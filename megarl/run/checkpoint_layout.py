@@ -1,7 +1,5 @@
 """Whether a config's layout can load a checkpoint, known before any rank starts."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 
@@ -20,7 +18,7 @@ def check_layout(config: Config, checkpoint: Path | None, instead: str = "") -> 
     now["learner.expert_model_parallel_size"] = learner.expert_model_parallel_size  # written with experts' adapters
     try:
         written = dict(json.loads((checkpoint / INDEX).read_text())["layout"]) if checkpoint else {}
-    except (OSError, ValueError, TypeError, KeyError):  # another format, or damage, which the ranks report
+    except OSError, ValueError, TypeError, KeyError:  # another format, or damage, which the ranks report
         return
     if learner.lora and not learner.lora.rank_of_experts:  # experts have no optimizer state then
         written.pop(OF_EXPERTS, None)

@@ -5,8 +5,6 @@ source files, settings and tokenizer, and the same code of megarl and its librar
 is ignored and replaced. Checks of services, sandboxes and users' functions are never kept.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -131,7 +129,7 @@ def _source_files(config: Config, begun: Origins | None) -> dict[str, str] | Non
                     files += sorted(Path(name).rglob("*"))
                 elif is_file_name(name):
                     files += files_of(setting, name)
-            except (UserError, OSError):  # which the loader reports, if the command reads this source
+            except UserError, OSError:  # which the loader reports, if the command reads this source
                 return None
     return {str(file): _stamp(file) for file in files if file.is_file()}
 

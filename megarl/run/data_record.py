@@ -1,7 +1,5 @@
 """What a run or an evaluation keeps about its data: a prompt of each source, and the rows that it has dropped."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Whether a run can learn to end its turns: the tokens whose rows LoRA trains, and a teacher's end token."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

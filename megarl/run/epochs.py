@@ -1,7 +1,5 @@
 """run.epochs and run.every_epoch, turned into steps."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

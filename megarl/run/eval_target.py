@@ -1,7 +1,5 @@
 """What `megarl eval` evaluates when it is given a run's folder, or the config that a run has recorded."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

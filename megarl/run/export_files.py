@@ -1,7 +1,5 @@
 """The files in which an export differs from model.path, so that vLLM and transformers give it the run's inputs."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

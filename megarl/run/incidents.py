@@ -5,8 +5,6 @@ incidents/step_000042/   incident.json, and hard links to the journal's files fr
 An incident lasts as long as that checkpoint. The checkpoint of the first one is spared, if the disk has room for it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

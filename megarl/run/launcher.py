@@ -1,7 +1,5 @@
 """Start the ranks of a run on this machine, as torchrun does, and report in one line why they ended."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import sys

@@ -1,8 +1,6 @@
 """Where a model comes from, for its card: its base, its earlier stages, and its data and reward. Cards are published,
 so local files appear by their names alone."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

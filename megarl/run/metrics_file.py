@@ -1,7 +1,5 @@
 """The reader of a run's metrics.jsonl, which has one JSON object per step."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path
@@ -44,5 +42,5 @@ def _parse(line: str) -> Metrics | None:
     try:
         row = json.loads(line)
         return row | {"step": int(row["step"])}
-    except (ValueError, KeyError, TypeError, OverflowError):
+    except ValueError, KeyError, TypeError, OverflowError:
         return None

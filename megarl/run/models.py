@@ -1,7 +1,5 @@
 """Resolve the models that a config names to local folders."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

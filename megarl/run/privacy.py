@@ -1,7 +1,5 @@
 """A run's folder is no more readable than its inputs, and its records hold no secret of its config."""
 
-from __future__ import annotations
-
 import glob
 import os
 import stat

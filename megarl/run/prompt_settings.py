@@ -1,8 +1,6 @@
 """The defaults that follow from the data and the model: data.chat_template, eval.max_prompt_tokens and
 learner.lora.tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import pairwise
 from pathlib import Path

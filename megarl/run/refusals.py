@@ -1,7 +1,5 @@
 """Refusals that end with the command that works instead."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

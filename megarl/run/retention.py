@@ -3,8 +3,6 @@
 The best is read from metrics.jsonl, which is on disk before a checkpoint is committed, so it survives any kill.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Collection, Iterable

@@ -4,8 +4,6 @@ saved_code/1a2b3c4d/        the files of one version, which is named by their fi
 saved_code/changes.jsonl    a line for each resume with edited code
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shlex

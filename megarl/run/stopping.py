@@ -1,7 +1,5 @@
 """Stopping a run before its last step, with a checkpoint: for a STOP file, a signal, a time limit or an error."""
 
-from __future__ import annotations
-
 import _thread
 import math
 import os

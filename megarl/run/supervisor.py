@@ -5,8 +5,6 @@ attempt meet in a rendezvous (membership.py) and report how their ranks ended. T
 rank 0 stays there; it can't be replaced.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

@@ -1,7 +1,5 @@
 """Write the table of samples as Parquet or JSONL, a batch at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -43,7 +41,7 @@ def write_parquet(rows: Iterable[StoredSample], path: Path) -> int:
     with pq.ParquetWriter(path, SCHEMA, use_dictionary=repeated, write_statistics=repeated) as writer:
         for batch in _batches(rows):
             columns = zip(*map(astuple, batch), strict=True)
-            writer.write_batch(pa.record_batch([*map(_as_array, columns, SCHEMA.types)], schema=SCHEMA))
+            writer.write_batch(pa.record_batch([*map(_as_array, columns, SCHEMA.types, strict=True)], schema=SCHEMA))
             count += len(batch)
     return count
 

@@ -1,7 +1,5 @@
 """The reader of the samples of runs and evaluations, whichever release has written them."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Sequence
@@ -52,7 +50,7 @@ def parse_line(line: bytes, file: SampleFile) -> list[StoredSample]:
     """Return the samples on a line: one, unless an earlier release wrote it. Raises ValueError if it is damaged."""
     try:
         rows = [_decode(line)]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         rows = _parse_leniently(line)
     for row in rows:
         if row.row_id is None:

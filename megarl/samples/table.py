@@ -1,7 +1,5 @@
 """A row of the table of samples (docs/samples.md), and its conversion from and to the records of the loop."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
@@ -182,4 +180,4 @@ def scored_as_a_whole(stored: Sequence[StoredGroup], truncated: Mapping[str, flo
     """Return an evaluation that was graded in batches with the scores that a run's evaluation would give it."""
     groups = [*map(as_group, stored)]
     score_evaluation(groups, truncated)
-    return [*map(with_verdicts, stored, groups)]
+    return [*map(with_verdicts, stored, groups, strict=True)]

@@ -1,7 +1,5 @@
 """The part of a study's report that puts its results, by two graders, beside both versions of the paper's table."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from statistics import fmean
 

@@ -6,8 +6,6 @@ of the ratio left / right if the claim is about a ratio. Its p-value is the leas
 this study's model and task, never about the paper's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial

@@ -4,8 +4,6 @@ A forward pass takes 2 N FLOPs a token, for N active parameters, and an update t
 Attention, the engines' prefill, evaluations and passes that only serve a metric are left out.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from megarl.config import Config

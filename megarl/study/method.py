@@ -1,7 +1,5 @@
 """The part of a study's report that says how its results were measured."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from megarl.algorithms import RECIPES, Recipe

@@ -1,7 +1,5 @@
 """Draw the plots of a study: a file per quantity, a row of panels per family of recipes, a panel per x-axis."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from dataclasses import dataclass
 from operator import itemgetter

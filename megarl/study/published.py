@@ -4,8 +4,6 @@ Its numbers are avg@16 in percent, at temperature 1 and with at most 4096 tokens
 published summary of that version. differences.md lists how study_paper differs from the authors' scripts.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 SOURCE = "arXiv 2504.11343, table 1"

@@ -1,7 +1,5 @@
 """Grade a run's stored evaluations with each grader of the paper's table."""
 
-from __future__ import annotations
-
 import json
 import sys
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Write what a study found: results.json, report.md and the plots."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """A row of a study: one run, with its config and where its results are."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any

@@ -28,8 +28,6 @@ In simulations with normal scores and 3 or 5 runs, 94.5% to 98.6% of the interva
 truth, whether runs or problems dominate (2000 repetitions of the worlds of tests/study/test_statistics.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

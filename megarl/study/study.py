@@ -1,7 +1,5 @@
 """The command `megarl study`: run the unfinished rows, then write the report."""
 
-from __future__ import annotations
-
 import importlib.util
 
 from megarl.runtime.messages.console import PlainConsole

@@ -8,12 +8,12 @@ import runpy
 import sys
 from pathlib import Path
 
-OLDEST = (3, 10)
+OLDEST = (3, 11)
 
 
 def main() -> None:
     if sys.version_info < OLDEST:
-        sys.exit("megarl's workers need Python 3.10 or later")
+        sys.exit("megarl's workers need Python 3.11 or later")
     package = Path(__file__).resolve().parents[1]
     sys.path[:] = [place for place in sys.path if Path(place).resolve() != package / "workers"]
     spec = importlib.util.spec_from_file_location("megarl", package / "__init__.py")

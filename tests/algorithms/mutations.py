@@ -3,8 +3,6 @@
 `python tests/algorithms/mutations.py` prints the list with the first case that caught each.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import random

@@ -8,6 +8,8 @@ import pytest
 import torch
 from small_runs import gone, processes_of, start, write_config
 
+from megarl.runtime.fork.startup import has_driver
+
 pytestmark = pytest.mark.processes
 
 
@@ -61,7 +63,7 @@ def test_nothing_outlives_the_command_that_started_it(qwen2, tmp_path, sent):
     while steps() < 3 and run.poll() is None:
         time.sleep(0.5)
     assert len(processes_of(tmp_path / "run")) >= 4, "command, ranks, engine"
-    if torch.__version__.endswith("+cpu"):  # a fork's /proc keeps the environment of the command
+    if torch.__version__.endswith("+cpu") or not has_driver():  # a fork's /proc keeps the environment of the command
         assert not [one for one in processes_of(tmp_path / "run") if "RANK" in one.environ()], "ranks are forks"
         (engine,) = [one for one in processes_of(tmp_path / "run") if "megarl.rollout.engines.worker" in one.cmdline()]
         assert "MEGARL_PROCESS" not in engine.environ(), "the engine is a fork"

@@ -13,7 +13,7 @@ from megarl.types import UserError
 
 def test_schemas_equal_those_of_transformers():
     class Own:  # which can't be pickled
-        def method(self, point: tuple[int, float], level: Literal[1, "top"] = 1) -> "list[str]":
+        def method(self, point: tuple[int, float], level: Literal[1, "top"] = 1) -> list[str]:
             """
             Move.
                 Indented.

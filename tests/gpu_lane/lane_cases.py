@@ -193,12 +193,12 @@ class Case:
         return ["bf16"] * (self.model in AS_TRANSFORMERS) + [self.fp8] * bool(self.fp8)
 
     @property
-    def model_and_batch(self) -> "Case":
+    def model_and_batch(self) -> Case:
         """All that transformers' errors depend on."""
         return Case(f"{self.model} 1" + " branches" * ("branches" in self.words))
 
     @property
-    def reference(self) -> "Case":
+    def reference(self) -> Case:
         """The same training on one rank."""
         kept = (word for word in self.words if word in ("critic", "gspo", "lora", "expert_lora", "balance", "branches"))
         return Case(" ".join([self.model, "1", *kept]))

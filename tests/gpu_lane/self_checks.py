@@ -52,7 +52,7 @@ def check_itself(text, fault, folder, scratch):
         learner = Learner(config, config.recipe, read_hf_config(config.model.path), mesh)
         before = state_of(learner)
         self_check.check_learner(job, learner)
-        assert all(map(torch.equal, before, state_of(learner))), "the check has left a trace"
+        assert all(map(torch.equal, before, state_of(learner), strict=True)), "the check has left a trace"
     except (UserError, self_check.WrongGradient) as error:
         lines.append(f"{type(error).__name__}: {error}")
     if traces := mesh.collect(list(nccl.trace)):

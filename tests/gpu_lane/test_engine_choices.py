@@ -134,7 +134,9 @@ def test_a_config_is_fast_at_every_batch_size_or_refused(ask, name, variant):
         assert refusals[0] in choices["refused"]
         return
     assert "refused" not in choices, choices["refused"]
-    assert len(choices["warnings"]) == len(warnings) and all(map(str.__contains__, choices["warnings"], warnings))
+    assert len(choices["warnings"]) == len(warnings) and all(
+        map(str.__contains__, choices["warnings"], warnings, strict=True)
+    )
     assert choices["without full graph"] == []
     assert choices["async scheduling"] and choices["prefix caching"] and not choices["rounds twice"]
     kernels = [kernel.lower() for kernel in choices["kernels"]]

@@ -20,7 +20,7 @@ def test_the_gpu_lock_pins_once_what_megarl_asks_for_and_within_its_ranges():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     asked = project["dependencies"] + [one for extra in INSTALLED for one in project["optional-dependencies"][extra]]
     for requirement in map(Requirement, asked):
-        if not requirement.marker or requirement.marker.evaluate({"python_version": "3.12"}):
+        if not requirement.marker or requirement.marker.evaluate({"python_version": "3.14"}):
             assert requirement.specifier.contains(versions[canonicalize_name(requirement.name)]), requirement
 
 

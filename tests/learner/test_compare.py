@@ -68,7 +68,7 @@ def test_a_bf16_model_that_is_widened_to_fp32_is_as_exact_as_an_fp32_model(reque
     (ours,) = read_widened(model, arch, mesh, folder, [TOKENS])
     (theirs,) = read_by_transformers(folder, torch.float32, [TOKENS])
     assert (ours.logprobs - theirs.logprobs).abs().max() < 1e-5
-    assert all(map(torch.equal, before, model.parameters()))
+    assert all(map(torch.equal, before, model.parameters(), strict=True))
 
 
 def test_no_certificate_for_a_fault_that_the_noise_of_bf16_hides(mesh, qwen3, monkeypatch):

@@ -114,4 +114,4 @@ def test_an_error_while_weights_are_stepped_restores_them(mesh, monkeypatch):
     monkeypatch.setattr(ParameterGroup, "step", lambda group, size: step(group, size) / 0)
     with pytest.raises(ZeroDivisionError):
         check()
-    assert all(map(torch.equal, before, learner.policy.weights))
+    assert all(map(torch.equal, before, learner.policy.weights, strict=True))

@@ -97,7 +97,7 @@ def check(case, vocabulary=VOCABULARY, group=None):
     x, w = hidden.clone().requires_grad_(), weight[mine].clone().requires_grad_()
     *in_one_pass, total = linear_loss(x, w, targets, loss, tp_group=group, **arguments)
     total.backward()
-    assert all(map(torch.equal, in_one_pass, found)), "an on-policy ratio wouldn't be 1"
+    assert all(map(torch.equal, in_one_pass, found, strict=True)), "an on-policy ratio wouldn't be 1"
     assert abs(total - loss(found[0][keep], found[1][keep], slice(None))) <= 1e-4
     assert (x.grad - gradient(lambda x: exact(x, weight), hidden.double())).abs().max() <= 1e-4
     assert (w.grad - expected[mine]).abs().max() <= 1e-4

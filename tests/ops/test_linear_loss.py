@@ -38,7 +38,7 @@ def test_a_bfloat16_gradient_takes_the_place_of_the_logits(ops, logits, monkeypa
     monkeypatch.setattr(ops, "logit_grad", without_a_race)
     *found, total = linear_loss(*one, squares, logits_dtype=logits)
     total.backward()
-    assert all(map(torch.equal, found, expected)) and one[1].grad is None
+    assert all(map(torch.equal, found, expected, strict=False)) and one[1].grad is None
     torch.testing.assert_close(one[0].grad, two[0].grad)
     torch.testing.assert_close(one[1].main_grad, two[1].main_grad)
 

@@ -23,8 +23,6 @@ What a run must set and keep:
 `comparison.py` says how tolerances and discontinuities are treated.
 """
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The samples that the user's hook adds to a group, built from what it returns to the oracle."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import count
 

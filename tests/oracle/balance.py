@@ -4,8 +4,6 @@ It is the mean over layers. A router's probabilities are its normalised scores, 
 without selection bias, groups or replayed routes.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -1,7 +1,5 @@
 """Reads the optimizer's state from a run's checkpoint, with torch alone: master weights and Adam's moments."""
 
-from __future__ import annotations
-
 import re
 import warnings
 from pathlib import Path

@@ -12,8 +12,6 @@ In fp32 the replay is one trajectory, so all steps after an unchecked one are, t
 run. There, each checkpoint's master weights and moments are compared, and every replay goes on from them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Which samples count, and their advantages, from the definitions. `r` is any object with a recipe's fields."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """PPO's critic from the definitions: generalised advantages, whitening and the value loss."""
 
-from __future__ import annotations
-
 import math
 
 from oracle.credit import deviation, mean

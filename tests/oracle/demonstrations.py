@@ -1,7 +1,5 @@
 """What `megarl sft` trains on. It records no samples, so the rows, their order and their targets are derived here."""
 
-from __future__ import annotations
-
 import random
 from fractions import Fraction
 from functools import cached_property

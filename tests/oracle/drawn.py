@@ -1,7 +1,5 @@
 """A response to train on."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 IMAGE = -1  # no token: the policy may sample the placeholder, which is then embedded like other tokens

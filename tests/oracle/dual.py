@@ -1,7 +1,5 @@
 """Python's own numbers with derivatives, so that a loss is written token by token as it is defined."""
 
-from __future__ import annotations
-
 import math
 
 

@@ -1,7 +1,5 @@
 """The log-probs that an engine must report: by the weights of each token's version, after top-k and top-p."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import torch

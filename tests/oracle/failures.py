@@ -1,7 +1,5 @@
 """Which failures of a step are scored, and with what. The run's word counts only for who has caused each."""
 
-from __future__ import annotations
-
 from oracle.report import Inconsistent
 
 NO_VERDICT = ("timeout", "error", "abstained")

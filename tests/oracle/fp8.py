@@ -1,7 +1,5 @@
 """transformers with the operands of its layers' GEMMs rounded to FP8: how large the error of FP8 itself is."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 
@@ -38,7 +36,7 @@ SCHEMES = {  # by learner.fp8_recipe and rollout.quantization
 def rounded(matrix: Tensor, block: tuple[int, int], dtype: torch.dtype = E4M3) -> Tensor:
     if not matrix.numel():
         return matrix
-    (rows, columns), (height, width) = matrix.shape, map(min, block, matrix.shape)
+    (rows, columns), (height, width) = matrix.shape, map(min, block, matrix.shape, strict=False)
     blocks = (
         F.pad(matrix, (0, -columns % width, 0, -rows % height)).unflatten(1, (-1, width)).unflatten(0, (-1, height))
     )

@@ -1,7 +1,5 @@
 """From everything that a step has sampled to the groups that it learns from: backfill and the greedy response."""
 
-from __future__ import annotations
-
 from oracle.credit import Sample, masked, mean
 from oracle.drawn import Drawn
 from oracle.report import Inconsistent

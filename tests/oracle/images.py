@@ -1,7 +1,5 @@
 """An image's tokens and tensors, by transformers' processors."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Where transformers' tensors are in a Megatron model."""
 
-from __future__ import annotations
-
 import re
 
 import torch

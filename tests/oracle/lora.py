@@ -5,8 +5,6 @@ share one A. A is uniform within 1 / sqrt(inputs), seeded by the CRC-32 of that 
 Stacked experts have an A and a B for each expert, whose number ends the seed's name.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 

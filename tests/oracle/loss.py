@@ -1,7 +1,5 @@
 """The policy's loss from the definitions, token by token. `r` is any object with a recipe's fields."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

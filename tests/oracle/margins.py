@@ -3,8 +3,6 @@
 A list's length doesn't depend on the weights, so the same list of a replay in lower precision shows its rounding.
 """
 
-from __future__ import annotations
-
 import math
 
 from oracle import loss

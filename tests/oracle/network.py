@@ -1,7 +1,5 @@
 """A transformers model as a function of its weights, in any precision, with its choices of experts laid open."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path

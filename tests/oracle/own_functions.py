@@ -1,7 +1,5 @@
 """The user's hook, filter, advantage, objective and callbacks, called with arguments built from a run's records."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import math

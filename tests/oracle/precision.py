@@ -1,7 +1,5 @@
 """The number formats of a replay."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import torch

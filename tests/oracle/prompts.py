@@ -1,7 +1,5 @@
 """Turns a problem into the tokens of its prompt: prompt template, system prompt and chat template."""
 
-from __future__ import annotations
-
 import csv
 import hashlib
 import io

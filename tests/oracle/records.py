@@ -1,7 +1,5 @@
 """Reads a run folder: config.yaml, metrics.jsonl, origin.json, samples/ and the journal of responses."""
 
-from __future__ import annotations
-
 import base64
 import json
 import struct

@@ -1,7 +1,5 @@
 """What rounding can explain: replays in the run's own precision, made when asked for, beside the one in float64."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import torch

@@ -1,7 +1,5 @@
 """Whether each task, and each source of a mixture, has had its share of a step's prompts."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What the teacher reads in self-distillation, from the definitions of recipe.teacher_prompt."""
 
-from __future__ import annotations
-
 import re
 
 from oracle.additions import problem_of, with_problem

@@ -1,7 +1,5 @@
 """What a replay has computed in one step."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The policy or the critic, with torch's AdamW and the learning-rate schedule."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

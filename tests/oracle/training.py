@@ -1,7 +1,5 @@
 """The replay: a run's stages, steps and updates, trained again on its recorded samples."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace

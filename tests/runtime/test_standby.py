@@ -125,7 +125,10 @@ def test_only_a_launcher_without_cuda_forks(torch, program, variables, forks, mo
     monkeypatch.setattr("importlib.metadata.version", lambda _: torch)
     monkeypatch.setattr("os.environ", variables)
     monkeypatch.setattr("sys.argv", [program, "train"])
+    monkeypatch.setattr(startup, "has_driver", lambda: True)
     assert startup.may_fork() == forks
+    monkeypatch.setattr(startup, "has_driver", lambda: False)
+    assert startup.may_fork() == (forks or not torch.endswith("+cpu"))
 
 
 def test_the_collector_runs_again_after_an_import_that_fails(monkeypatch):

@@ -114,7 +114,7 @@ def check(kind):
             try:
                 write()
                 outcome = "right"
-            except (Exception, SystemExit):
+            except Exception, SystemExit:
                 outcome = "loud"
             has_struck = not ctypes.c_int.in_dll(LIBC, "calls_left").value
             LIBC.arm(b"", b"", 0, 0)

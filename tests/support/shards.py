@@ -34,7 +34,7 @@ class Durations(NamedTuple):
     full: dict[str, float]  # of the others
 
     @classmethod
-    def read(cls, root: Path) -> "Durations":
+    def read(cls, root: Path) -> Durations:
         """Return the committed durations, updated by those measured in this checkout."""
         files = [json.loads(file.read_text()) for file in (root / DURATIONS, root / LOCAL_DURATIONS) if file.exists()]
         return cls(*({name: time for file in files for name, time in file[kind].items()} for kind in cls._fields))

@@ -34,7 +34,7 @@ def test_arrays_of_any_size_and_layout_arrive_in_order():
             send_arrays(connection, message)
 
     first, second = received(send, 2)
-    assert all(map(np.array_equal, first, arrays)) and first[0].flags.writeable and second == "after"
+    assert all(map(np.array_equal, first, arrays, strict=True)) and first[0].flags.writeable and second == "after"
 
 
 def test_a_sender_that_dies_within_an_array_is_gone():

@@ -8,8 +8,6 @@ and the ground truth of the next row that has another; words are also put in \\t
 each item, all of them, and their reverse.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Time async reward calls that only wait, through a reward pool with its defaults."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import tempfile

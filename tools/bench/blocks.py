@@ -1,7 +1,5 @@
 """Runs of `megarl train` that take turns on this machine: each is stopped (SIGSTOP) while another has its steps."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -6,8 +6,6 @@ The training loop, controller, router, grading, journal, batching, metrics and l
 passes and the weight sync's transfer only take the time that H100s would. It runs in real time, on one busy core.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

@@ -1,7 +1,5 @@
 """Grade the reference solutions of your copy of a code data set, and programs that do nothing. Lists every miss."""
 
-from __future__ import annotations
-
 import argparse
 import ast
 import random

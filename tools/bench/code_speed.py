@@ -1,7 +1,5 @@
 """Time a right response with many cases through a reward pool of one worker, in turns with another checkout."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """What commands.py measures. A side takes the folder of an input and returns the work, which writes to "."."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

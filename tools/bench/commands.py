@@ -6,8 +6,6 @@ Each measurement is a new process. It first does the work at a tiny size, so nei
 input count. The two sides take turns, and the table has the medians. Inputs are made up, and lie in the page cache.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

@@ -3,8 +3,6 @@
 Everything but the engine is real: the episodes, their worker, the chat template and vLLM's tool parser.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

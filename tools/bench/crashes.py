@@ -6,8 +6,6 @@ The environment reads the answer with int(), which raises for a fraction. The sa
 interruption.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

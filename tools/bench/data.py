@@ -7,8 +7,6 @@ answer (jsonl, parquet), or with a solution of about 900 (sft). As in a run, one
 to another, which stands for rank 0. `reading` is a process that only reads the rows. Prints JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import pickle

@@ -6,8 +6,6 @@ Every model gets a DSpark drafter like DeepSeek's: five layers of the policy's w
 A step is the simulated rollout (see rollout.py) plus the planner's time for the learner and the weight sync.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

@@ -7,8 +7,6 @@ latest longest match of the last tokens, as in vLLM. Rejection sampling accepts 
 so the replay is unbiased. No GPU is needed.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys
@@ -69,7 +67,7 @@ def recorded_traces(run: Path) -> Iterator[Trace]:
 def acceptance(traces: Sequence[Trace]) -> dict[int, float]:
     """Return the tokens per decode step, by the number of drafts."""
     tokens, ends = sum(sum(is_sampled) for _, is_sampled in traces), [match_ends(trace[0]) for trace in traces]
-    steps = {drafts: sum(map(decode_steps, traces, ends, [drafts] * len(traces))) for drafts in DRAFTS}
+    steps = {drafts: sum(map(decode_steps, traces, ends, [drafts] * len(traces), strict=True)) for drafts in DRAFTS}
     return {drafts: tokens / count for drafts, count in steps.items()}
 
 

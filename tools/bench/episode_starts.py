@@ -4,8 +4,6 @@ Everything but the engine is real, and the environment's settings are the defaul
 checkout on PYTHONPATH: the example comes from there too.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """megarl's side of step.py's episodes: whatever the policy writes, the tool answers it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tools.bench.trl_step import dense, look_up

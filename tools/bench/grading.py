@@ -12,8 +12,6 @@ processes and warms them up with solutions to problems that the batch leaves out
 of the problems.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

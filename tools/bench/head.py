@@ -5,8 +5,6 @@
 Compares with `linear_logprob` of a git revision (default: HEAD), in interleaved runs; prints medians.
 """
 
-from __future__ import annotations
-
 import statistics
 import subprocess
 import sys

@@ -4,8 +4,6 @@ An entry's `make` takes the inputs and returns the function to time. That functi
 log-probs, entropies and gradients that it computed. Packages of others are imported inside their entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

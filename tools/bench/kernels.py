@@ -8,8 +8,6 @@ and the backward pass, unless the entry is a single kernel; memory is the peak b
 errors are the largest against float64. Writes a table, JSON and a plot.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.metadata
 import json
@@ -292,7 +290,7 @@ def environment(device: torch.device) -> dict[str, str]:
     def output(*command: str) -> str:
         try:
             return subprocess.run(command, capture_output=True, text=True, check=True, cwd=ROOT).stdout.strip()
-        except (OSError, subprocess.CalledProcessError):
+        except OSError, subprocess.CalledProcessError:
             return "unknown"
 
     def version(package: str) -> str:

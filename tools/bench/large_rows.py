@@ -1,7 +1,5 @@
 """Measure rank 0's CPU time for grading a response under the code reward, with small and with large tests, in turns."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import time

@@ -6,8 +6,6 @@ Engine 0 is slowed by stopping its process for part of the time. The ideal is th
 engines' throughputs, each measured in the same rollout while the engine was full.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

@@ -6,8 +6,6 @@ The run folders have the sizes of qwen3_235b_a22b's: 2,048 responses of 8,192 to
 steps. A tenth of the steps are in the journal. Files of one kind are hard links to one, in the page cache.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

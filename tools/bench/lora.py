@@ -8,8 +8,6 @@ turns. transformers scores their tokens in float64, with and without the adapter
 slope of an engine's change in log-probs on that exact change, with its standard error.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -8,8 +8,6 @@ with the exact merge rounded to the nearest. The share is the least-squares slop
 the adapter's. The noise is the RMS of what that slope leaves.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

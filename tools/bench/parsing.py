@@ -3,8 +3,6 @@
 `--compare N` instead parses N drawn turns of each family with vLLM's unchanged parsers and with megarl's.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

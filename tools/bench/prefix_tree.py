@@ -7,8 +7,6 @@ given and three quarters sampled. Episodes share nothing. One rank plans the ste
 optimizer's step. Prints tokens, CPU seconds, the ratio of each pair, and how far the two gradients are apart.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import time

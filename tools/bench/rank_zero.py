@@ -7,8 +7,6 @@ fall behind. This runs the quick start with GRPO on one rank and one engine. The
 the other threads do only the work per response. Sizes run one after the other: CPU time needs no idle machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

@@ -3,8 +3,6 @@
 The judge is a server on loopback with a token bucket that holds one second's requests, and starts empty.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math

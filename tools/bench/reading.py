@@ -7,8 +7,6 @@ large one is read once, on the same core, so that both meet the same load. `prob
 each row becomes a problem, is hashed, and is written to the run's temporary file. Prints a Markdown table.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import json

@@ -8,8 +8,6 @@ kernels' share of an unshared update, the speed-up that this share would allow i
 peak memory, and what learner.share_prompts=auto chooses. Linux only.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import json

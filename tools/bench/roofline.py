@@ -1,7 +1,5 @@
 """What this machine can do at best, and the least time that each phase of a step then takes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

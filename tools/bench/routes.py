@@ -7,8 +7,6 @@ their routes, and what it sends to other ranks goes through a socket to a proces
 package of another checkout takes turns with this one.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

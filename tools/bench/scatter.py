@@ -6,8 +6,6 @@ Lengths are log-normal; the log-probs that a model would give are random. All ra
 the seconds are those of a rank with a core to itself only if there are as many cores. --out writes JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -4,8 +4,6 @@ Their scheduler and KV cache are those of simulation/engine_model.py.
 The rates are those of Qwen3-8B in bf16 on one H100; docs/results/cluster.md gives their sources.
 """
 
-from __future__ import annotations
-
 import ctypes
 import multiprocessing
 import random

@@ -6,8 +6,6 @@
 megarl's step includes reading and tokenising its rows. SFTTrainer does that beforehand, which isn't counted.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

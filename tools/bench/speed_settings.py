@@ -7,8 +7,6 @@ sizes of engines, if it expects them within --margin of its choice. A step is th
 with the planner's time for the learner and the weight sync. Drafters are those of drafters.py.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import itertools

@@ -6,8 +6,6 @@ All runs stay loaded; while one runs a block of steps the others are stopped. Pr
 a step, what the learner waits for, and how long generation and grading took meanwhile. --out writes them as JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

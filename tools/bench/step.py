@@ -8,8 +8,6 @@ block of steps, the others wait. megarl is the real `megarl train`, read through
 With short prompts, a third run shows what megarl saves under the task's own reward, by skipping zero advantages.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

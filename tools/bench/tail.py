@@ -5,8 +5,6 @@
 A step is the simulated rollout (see rollout.py) plus the planner's time for the learner and the weight sync.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import itertools

@@ -12,8 +12,6 @@ output carries JSON only. `--serve` warms up, then answers each line `run N` wit
 without using a core. `run 0` answers as soon as the warm-up is over. The end of standard input ends the program.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import json

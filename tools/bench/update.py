@@ -7,8 +7,6 @@ One rank computes the recipe's loss, forward and backward, without the optimizer
 per second, the ratio of each pair, and how far the two gradients are apart. --out writes them as JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """The workloads of step.py: their sizes, their prompts, and megarl's side of the episodes."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import dataclass

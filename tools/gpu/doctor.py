@@ -1,7 +1,5 @@
 """The findings of `megarl doctor` on each node: versions, driver, RDMA, and which code each part of a run will use."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Run vLLM and the learner on one device: compare their log-probs around an update, and time weight syncs by phase."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -3,8 +3,6 @@
 Each sync follows a sleep, as in a run: it finds nothing of the engine's earlier weights.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

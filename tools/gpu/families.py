@@ -1,7 +1,5 @@
 """A toy of every model family: float32 against transformers, bf16 against float32, and engines with unusual kernels."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

@@ -1,7 +1,5 @@
 """fp8: a layer's products against float64, gradients against the CPU's, and updates at 0.5B and 1.5B parameters."""
 
-from __future__ import annotations
-
 import torch
 
 from gpu.parity import compare

@@ -1,7 +1,5 @@
 """On one rank: each fusion on against off, bf16 and FP8 gradients against float32, and an MoE scored twice."""
 
-from __future__ import annotations
-
 from gpu.gradients import DENSE, MOE, Case, Outcome, check_repeats, compare, compute, in_fp8
 from gpu.models import mesh
 from gpu.report import Report

@@ -1,7 +1,5 @@
 """One batch through a learner in any layout, and how far two such results are apart, parameter by parameter."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any

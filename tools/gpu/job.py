@@ -1,7 +1,5 @@
 """The processes of the GPU check: start a part's ranks on this node, in step with the other nodes, and watch them."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Compare each parallel layout with one rank in float32: log-probs, every parameter's gradient and its update."""
 
-from __future__ import annotations
-
 import math
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Compare the learner on the device with the learner on the CPU: every recipe's gradient, in float32 and bfloat16."""
 
-from __future__ import annotations
-
 from gpu.parity import compare
 from gpu.report import Report
 

@@ -3,8 +3,6 @@
 A fault in RoPE or in the positions grows along a sequence, and short ones hide it in the noise of bf16.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

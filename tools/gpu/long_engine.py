@@ -1,7 +1,5 @@
 """An engine's log-probs at the start and at the end of 16,384 tokens, against transformers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

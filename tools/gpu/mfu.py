@@ -1,7 +1,5 @@
 """Time updates on all ranks, in bf16 and FP8: a dense model with data parallelism, an MoE with expert parallelism."""
 
-from __future__ import annotations
-
 import math
 
 from gpu.gradients import DENSE, MOE, Case, in_fp8

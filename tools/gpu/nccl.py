@@ -1,7 +1,5 @@
 """Collectives of all ranks and of each node's: right results, and bus bandwidth as nccl-tests defines it."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 In bf16 on a GPU it runs flash-linear-attention's kernels, which must start every packed sequence from an empty state.
 """
 
-from __future__ import annotations
-
 from gpu.gradients import HYBRID, Case, Outcome, compare, passes
 from gpu.models import make_batch, make_config, make_learner, random_model
 from gpu.report import Report

@@ -3,8 +3,6 @@
 Engine and learner take turns with the device; in bfloat16 the learner lends the engine all of its memory.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """For parts that run on all ranks: a layout's process groups, and cases that the ranks begin and end together."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import os

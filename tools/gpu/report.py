@@ -1,7 +1,5 @@
 """The results of a part of the GPU check, written line by line, so that a stopped part keeps what it had."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """Save a checkpoint in each format and resume from it: the same weights, and the same next update."""
 
-from __future__ import annotations
-
 import math
 import shutil
 import time

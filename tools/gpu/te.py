@@ -1,7 +1,5 @@
 """Transformer Engine in bfloat16: its attention, packed and padded, and updates at 0.5B and 1.5B parameters."""
 
-from __future__ import annotations
-
 import torch
 
 from gpu.report import Report

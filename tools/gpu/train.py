@@ -1,7 +1,5 @@
 """Train the quick start on all GPUs of a node: tensor and data parallelism, an engine with CUDA graphs on each GPU."""
 
-from __future__ import annotations
-
 from gpu.quickstart import check_agreement, check_run
 from gpu.report import Report
 

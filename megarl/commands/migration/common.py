@@ -1,7 +1,5 @@
 """Settings that follow in the same way from verl's and TRL's."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The config that a translation builds: its keys with their origins, and its text."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Read dotted keys with their values from a YAML file, a launch script or the command line."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """What has changed between the releases of a trainer. The setting `version` names a job's release."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The commands that a launch script would run, found by following its syntax tree. Nothing is executed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """A launch script's syntax tree, from tree-sitter's grammar of bash, corrected where bash reads it differently."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The values of a launch script's words, from tree-sitter's syntax tree. What only a shell can know gets a doubt."""
 
-from __future__ import annotations
-
 import operator
 import os
 import re

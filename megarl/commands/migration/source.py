@@ -1,19 +1,16 @@
 """The settings of another trainer: typed access, a record of which were used, and a line for each mistake."""
 
-from __future__ import annotations
-
 import difflib
 import math
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from megarl.commands.migration.reading import Setting, Settings
 from megarl.commands.migration.text import one_line, shown
 
-T = TypeVar("T")
 REFERENCE = re.compile(r"\$\{(?:oc\.select:)?([\w.]+)(?:,[^{}]*)?\}")  # OmegaConf's, to another key
 KINDS = {bool: "true or false", int: "a whole number", float: "a number", str: "a text", list: "a list"}
 
@@ -44,10 +41,10 @@ class Source:
         self.unknown: list[str] = []  # keys that the trainer doesn't have
         self._used: set[str] = set()
 
-    def get(self, key: str, kind: type[T]) -> T:
+    def get[T](self, key: str, kind: type[T]) -> T:
         return self._checked(key, (kind,), may_be_null=False)  # type: ignore[no-any-return]
 
-    def optional(self, key: str, kind: type[T]) -> T | None:
+    def optional[T](self, key: str, kind: type[T]) -> T | None:
         return self._checked(key, (kind,), may_be_null=True)  # type: ignore[no-any-return]
 
     def either(self, key: str, *kinds: type) -> Any:
@@ -60,14 +57,14 @@ class Source:
             self.refuse(key, "expected 1 or more")
         return max(value, 1)
 
-    def choice(self, key: str, options: Mapping[Any, T]) -> T:
+    def choice[T](self, key: str, options: Mapping[Any, T]) -> T:
         """Return what the key's value stands for; after a mistake, the first option."""
         value = self.either(key, str, bool)
         if value not in options:
             self.refuse(key, f"megarl has no equivalent; it translates {', '.join(map(shown, options))}")
         return next(iter(options.values())) if key in self.mistakes else options[value]
 
-    def hint(self, key: str, kind: type[T]) -> T | None:
+    def hint[T](self, key: str, kind: type[T]) -> T | None:
         """Like `optional`, for a key that doesn't change training: one whose value isn't known stays ignored."""
         setting = self._resolved(key)
         if setting.doubt or type(setting.value) is not kind:

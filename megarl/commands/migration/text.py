@@ -1,7 +1,5 @@
 """Text from another trainer's file, made safe for a YAML value, a comment or a terminal."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """From a file of verl or TRL to the text of a valid config."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

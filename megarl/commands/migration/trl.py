@@ -1,7 +1,5 @@
 """Translate a job of TRL's GRPOTrainer: model, data, batches, optimizer and evaluation."""
 
-from __future__ import annotations
-
 import math
 
 from megarl.commands.migration import common

@@ -1,7 +1,5 @@
 """The keys of `trl grpo --config` at the pinned version, and those that open-r1's configs add."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from megarl.commands.migration.releases import Change, History

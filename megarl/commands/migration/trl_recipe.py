@@ -1,7 +1,5 @@
 """The loss, advantages, KL and vLLM importance sampling of TRL's GRPOTrainer, as a recipe."""
 
-from __future__ import annotations
-
 from megarl.commands.migration.draft import Draft
 from megarl.commands.migration.releases import Release
 from megarl.commands.migration.trl_keys import CISPO_CAP, KL_RATIO

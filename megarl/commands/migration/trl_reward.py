@@ -1,7 +1,5 @@
 """TRL's reward_funcs and reward_weights, as a sum of functions."""
 
-from __future__ import annotations
-
 import math
 import re
 

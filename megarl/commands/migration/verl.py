@@ -1,7 +1,5 @@
 """Translate a job of verl's PPO trainer: model, data, batches, optimizers, evaluation and layout."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,13 +1,10 @@
 """The keys of verl's PPO trainer at the pinned version. tools/compare_verl.py checks them against its own config."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from megarl.commands.migration.source import Fixed, Keys
 
-T = TypeVar("T")
 VERSION = "0.9.1"
 ACTOR, MODEL, REF, ROLLOUT = (f"actor_rollout_ref.{name}" for name in ("actor", "model", "ref", "rollout"))
 CORRECTION, OVERLONG = "algorithm.rollout_correction", "reward.reward_kwargs.overlong_buffer_cfg"
@@ -30,7 +27,7 @@ RENAMED = {  # earlier name of a key or section -> today's
 }
 
 
-def _in(sections: str | Iterable[str], keys: Mapping[str, T]) -> dict[str, T]:
+def _in[T](sections: str | Iterable[str], keys: Mapping[str, T]) -> dict[str, T]:
     sections = [sections] if isinstance(sections, str) else sections
     return {f"{section}.{key}": value for section in sections for key, value in keys.items()}
 

@@ -1,7 +1,5 @@
 """verl's advantage estimator, policy loss, KL, rollout correction and group filter, as a recipe."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from megarl.commands.migration.draft import Draft

@@ -1,7 +1,5 @@
 """The defaults of verl's earlier releases, and of the fork that the authors of RAFT++ and Reinforce-Rej published."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """verl's reward function and DAPO's overlong penalty."""
 
-from __future__ import annotations
-
 import re
 from pathlib import PurePosixPath
 

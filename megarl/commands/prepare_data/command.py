@@ -1,7 +1,5 @@
 """Prepare training data: read, deduplicate, decontaminate, drop over-long prompts, split, and account for every row."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -14,8 +14,6 @@ other rows, so several processes find them.
 The files are written in a scratch folder and appear together at the end, or not at all.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -4,8 +4,6 @@ The columns that a config reads are written as the source has them, under their 
 the same prompt from the same values.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator, Sequence

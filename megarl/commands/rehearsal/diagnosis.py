@@ -1,7 +1,5 @@
 """After an OOM: which memory ran out, and the nearest layout that should fit."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

@@ -1,8 +1,6 @@
 """The folder that a rehearsal has in place of run.dir: beside it, so on the same shared file system, and removed at the
 end. Its name follows from run.dir, because ranks need it before they can talk to each other."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

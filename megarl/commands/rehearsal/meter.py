@@ -1,7 +1,5 @@
 """Peak memory and time of each phase, on one rank."""
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from collections.abc import Iterator

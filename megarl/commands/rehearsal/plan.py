@@ -1,7 +1,5 @@
 """The planner's figures for each phase of a rehearsal, on the hardware that it runs on."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, replace
 

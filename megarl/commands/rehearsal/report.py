@@ -1,7 +1,5 @@
 """What a rehearsal prints: each phase beside the plan, and the whole run's duration and disk use."""
 
-from __future__ import annotations
-
 import math
 import shutil
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The worst case of sampling, by the real engines: the log-probs and routes of its samples are true ones."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The training loop, on a config's worst case and under a meter. Every rank runs this."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from pathlib import Path

@@ -3,8 +3,6 @@
 One learner serves all trials, with its weights and its log-probs. Each trial starts engines of its own.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from dataclasses import dataclass, replace

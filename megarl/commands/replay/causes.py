@@ -1,7 +1,5 @@
 """What is wrong in a replayed step, and how to continue. A healthy step has no causes."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator

@@ -1,7 +1,5 @@
 """megarl replay: check what is to be replayed, then start the ranks that do it, or be one of them."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil
@@ -61,7 +59,7 @@ def _launch(config: Config, arguments: list[str], found: object) -> None:
     logs = tempfile.mkdtemp(prefix="megarl-replay-")
     try:
         launch(config.model_copy(update={"run": config.run.model_copy(update={"dir": logs})}), arguments, found)
-    except (UserError, KeyboardInterrupt):
+    except UserError, KeyboardInterrupt:
         shutil.rmtree(logs, ignore_errors=True)
         raise
     shutil.rmtree(logs, ignore_errors=True)

@@ -1,7 +1,5 @@
 """A replay as one HTML page in the report's style. It has no script, and all texts in it are escaped."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from html import escape
 from pathlib import Path

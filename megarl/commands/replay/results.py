@@ -1,7 +1,5 @@
 """What a replay has computed, on rank 0."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import numpy as np

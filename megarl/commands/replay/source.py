@@ -1,7 +1,5 @@
 """Which steps of a run folder to replay, and with which config. It only reads the folder."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from pathlib import Path
 

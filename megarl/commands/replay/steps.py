@@ -1,7 +1,5 @@
 """Computes steps again as the training loop does, and measures each token's part in them. Every rank runs this."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator

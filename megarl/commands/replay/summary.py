@@ -1,7 +1,5 @@
 """Runs a replay, prints its summary and writes its page. Every rank runs this."""
 
-from __future__ import annotations
-
 import json
 import math
 import shlex

@@ -1,7 +1,5 @@
 """The page's charts, as data. A metric's name is a regular expression, and its label may contain the groups."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

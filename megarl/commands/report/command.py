@@ -1,7 +1,5 @@
 """megarl report: show what run folders hold, as one page for a browser."""
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import sys

@@ -1,7 +1,5 @@
 """Compare two evaluations problem by problem: those of two folders, or the first and the last of one run."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable
 from dataclasses import dataclass

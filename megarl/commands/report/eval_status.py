@@ -1,7 +1,5 @@
 """megarl status of an evaluation's folder."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, field

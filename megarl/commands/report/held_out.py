@@ -1,7 +1,5 @@
 """Held-out accuracy with 95% intervals, from the recorded samples of a run's evaluations."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import isclose
 

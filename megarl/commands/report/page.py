@@ -1,7 +1,5 @@
 """The page of a report: one HTML file that contains Plotly's JavaScript, so that it needs no network."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

@@ -1,7 +1,5 @@
 """Read what a run folder holds, whichever version of megarl wrote it: settings and the metrics of every step."""
 
-from __future__ import annotations
-
 import math
 import re
 import shlex

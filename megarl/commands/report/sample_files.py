@@ -1,7 +1,5 @@
 """Read single groups of a samples file, which may be far larger than a report. A group's lines follow each other."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import IO

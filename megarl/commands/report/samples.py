@@ -1,7 +1,5 @@
 """Choose the samples of a report: all samples of small runs, randomly drawn whole groups of larger ones."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from itertools import groupby

@@ -1,7 +1,5 @@
 """megarl status: the state of a run that was started elsewhere, read from its folder without changing it."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import time

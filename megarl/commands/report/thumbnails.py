@@ -1,7 +1,5 @@
 """Small copies of the samples' images, for a page that needs no other file."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterable
 from pathlib import Path
@@ -38,7 +36,7 @@ def _thumbnail(image: Image, side: int) -> str | None:
         if not Path(image.path).is_file():
             return None
         pixels = image.open()
-    except (UserError, OSError):
+    except UserError, OSError:
         return None
     pixels.thumbnail((side, side))
     pixels.save(file := io.BytesIO(), "WEBP", quality=75, method=1)

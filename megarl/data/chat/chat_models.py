@@ -1,7 +1,5 @@
 """Tell whether a model or a data section needs the chat template, and whether a text already has its form."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

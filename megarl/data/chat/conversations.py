@@ -3,12 +3,10 @@
 The models' fields are all that megarl reads. Further keys stay for the chat template; see unread_keys.py.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 from pydantic import AliasChoices, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
@@ -103,10 +101,7 @@ class Tool(_Part):
     defer_loading: bool | None = None
 
 
-Part = TypeVar("Part", bound=_Part)
-
-
-def _validated(kind: type[Part], value: Any, what: str) -> Part:
+def _validated[Part: _Part](kind: type[Part], value: Any, what: str) -> Part:
     try:
         return kind.model_validate(value)
     except ValidationError as error:
@@ -149,7 +144,7 @@ def _is_cut_off(text: str) -> bool:
         return False
     try:
         json.JSONDecoder().raw_decode(text.lstrip())
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return True
     return False
 
@@ -218,7 +213,7 @@ def _weight(number: int, message: dict[str, Any]) -> float:
     try:
         weights = {float({"true": 1, "false": 0}.get(str(flag).casefold(), flag)) for flag in flags.values()}
         (weight,) = weights or {1.0}
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise BadMessage(f"message {number} needs one number or boolean in {' and '.join(flags)}") from None
     return weight
 

@@ -4,8 +4,6 @@ Data, engines and learner all ask this module, and it always uses the processor'
 resizes to slightly different pixels.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from copy import copy, deepcopy
@@ -58,7 +56,7 @@ class ImageProcessor:
         """Return the settings in which the processor saved in a folder differs; none if it has no processor."""
         try:
             theirs = type(self._processor).from_pretrained(folder, local_files_only=True)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return {}
         own, other = (json.loads(one.to_json_string()) for one in (self._processor, theirs))
         return {name: other[name] for name in self._known if name in other and other[name] != own.get(name)}

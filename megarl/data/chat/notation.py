@@ -1,7 +1,5 @@
 """Rewrite a demonstration's messages so that the chat template writes reasoning and tool results in its own way."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from itertools import takewhile

@@ -3,8 +3,6 @@
 This is for rows and for an environment's own messages, which are rendered where vLLM can't be imported.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Render conversations with a model's chat template, and check that the template writes every message."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ The vocabulary is in tiktoken.model, but the regex that splits text is only in t
 in its place, and tokenize differently. Here the regex is read from the code's syntax tree; nothing is run.
 """
 
-from __future__ import annotations
-
 import ast
 import base64
 import json

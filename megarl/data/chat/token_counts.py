@@ -3,8 +3,6 @@
 Byte-level BPE (GPT-2's, Llama 3's, Qwen's) starts with at most one token per byte, and then only merges tokens.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Load the tokenizer of a Hugging Face folder with transformers, or say in one line why it can't be used."""
 
-from __future__ import annotations
-
 import importlib.util
 import shlex
 from collections.abc import Iterator
@@ -188,7 +186,7 @@ def _missing_packages(folder: Path) -> str | None:
 def _is_installed(module: str) -> bool:
     try:
         return importlib.util.find_spec(module) is not None
-    except (ImportError, ValueError):  # its parent package is missing, or it was made unavailable
+    except ImportError, ValueError:  # its parent package is missing, or it was made unavailable
         return False
 
 

@@ -1,7 +1,5 @@
 """Probe a chat template for what it writes around the assistant's turn: openings, stop tokens and later messages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

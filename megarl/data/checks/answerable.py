@@ -1,7 +1,5 @@
 """Check that each row can be answered from its prompt under the run's reward, and add what the prompt lacks."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable
 

@@ -4,8 +4,6 @@ A copy has the same answer, columns, tools and images, and the same text but for
 typesetting. A long text may also differ in a few words, if it has the same numbers.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Set

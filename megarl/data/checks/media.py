@@ -1,7 +1,5 @@
 """Find the images, videos and audio of a row that the model wouldn't get."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Find ground truths that name an option, in rows that have no options in any known layout."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Give the prompts of multiple-choice rows their lettered options, and their ground truths a letter."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress

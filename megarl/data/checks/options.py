@@ -1,7 +1,5 @@
 """Where multiple-choice sets keep a row's options, and how a ground truth names one of them."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections import Counter
@@ -139,7 +137,7 @@ def items_of(ground_truth: Any) -> tuple[str, ...]:
 
 
 def lettered(options: Options) -> str:
-    return "\n".join(map("{}. {}".format, LETTERS, options))
+    return "\n".join(map("{}. {}".format, LETTERS, options, strict=False))
 
 
 @lru_cache(maxsize=256)

@@ -1,7 +1,5 @@
 """Show one prompt of each source as the policy reads it, with its ground truth as the reward understands it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from megarl.config import Config, RewardConfig

@@ -1,7 +1,5 @@
 """Check on real rows, before a run starts, that templates and tokenizer keep the problems intact in the prompts."""
 
-from __future__ import annotations
-
 import json
 import re
 from array import array

@@ -1,7 +1,5 @@
 """The text that a policy reads of a problem, and a count of the prompts that lack something."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Report the keys of messages, tool calls and tools that neither megarl nor the chat template reads."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Rows that no response could answer: which they are, how they are counted, and when they refuse their source."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 

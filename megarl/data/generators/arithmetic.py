@@ -5,8 +5,6 @@ A model fine-tuned on the mixture picks its style at random, so the samples of o
 policy gradient thus has something to prefer, in a model small enough to train in minutes on one core.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections.abc import Sequence

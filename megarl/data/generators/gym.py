@@ -1,7 +1,5 @@
 """The source `reasoning_gym:TASK(size=1000, seed=0, ...)`: problems that the reasoning-gym library generates."""
 
-from __future__ import annotations
-
 import ast
 import os
 import sys
@@ -33,7 +31,7 @@ def parsed(source: str, split: str) -> tuple[str, dict[str, Any]]:
         if not isinstance(call, ast.Call) or not isinstance(call.func, ast.Name) or call.args:
             raise ValueError
         settings = DEFAULTS[split] | {str(word.arg): ast.literal_eval(word.value) for word in call.keywords}
-    except (SyntaxError, TypeError, ValueError):
+    except SyntaxError, TypeError, ValueError:
         raise UserError(f"data.{split}={source}: write it like {GYM}chain_sum(size=1000, max_terms=3)") from None
     for name, least in (("size", 1), ("seed", 0)):
         if type(settings[name]) is not int or settings[name] < least:

@@ -1,7 +1,5 @@
 """The source `verifiers(start=0, stop=1000, ...)`: the tasks of environment.verifiers, listed by its interpreter."""
 
-from __future__ import annotations
-
 import ast
 import json
 import os
@@ -73,7 +71,7 @@ def _parsed(source: str, where: str) -> tuple[int, int | None, dict[str, Any]]:
         if not isinstance(call, ast.Call) or call.args:
             raise ValueError
         options = json.loads(json.dumps({str(word.arg): ast.literal_eval(word.value) for word in call.keywords}))
-    except (SyntaxError, TypeError, ValueError):
+    except SyntaxError, TypeError, ValueError:
         raise UserError(f"{where}: write it like verifiers(start=0, stop=1000, split='test')") from None
     start, stop = options.pop("start", 0), options.pop("stop", None)
     if type(start) is not int or start < 0 or stop is not None and (type(stop) is not int or stop <= start):

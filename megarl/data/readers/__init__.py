@@ -1,7 +1,5 @@
 """Read the rows of one file. Its first bytes decide its compression and format; its extension only marks CSV."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """Rows of typed tables: Parquet files, and Arrow files such as those of `save_to_disk`."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Rows in CSV or TSV. Cells stay text; delimiter and header are found in the first lines."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

@@ -1,7 +1,5 @@
 """Data files at a URL, which are downloaded to a cache and then read like any others."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Find the data files of a folder or a file pattern."""
 
-from __future__ import annotations
-
 import glob
 import json
 import re
@@ -114,7 +112,7 @@ def saved_files(setting: str, folder: Path, split: str) -> list[Path] | None:
         return [folder / file["filename"] for file in json.loads(index.read_bytes())["_data_files"]]
     except UserError:
         raise
-    except (OSError, ValueError, LookupError, TypeError, RecursionError):
+    except OSError, ValueError, LookupError, TypeError, RecursionError:
         raise UserError(f"{index} is missing or damaged; save the data set again") from None
 
 

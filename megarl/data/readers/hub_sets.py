@@ -3,8 +3,6 @@
 Whenever the hub fails, that library reads the commit that it has cached last, whichever one was asked for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

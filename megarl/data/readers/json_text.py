@@ -1,7 +1,5 @@
 """Rows in JSON: one object per line, or an array or sequence of objects, which is parsed one object at a time."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

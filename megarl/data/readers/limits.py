@@ -1,7 +1,5 @@
 """Limits on one row. They lie above real use, and keep a damaged or hostile file from exhausting memory."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from megarl.types import UserError

@@ -1,7 +1,5 @@
 """Open a data file: decompress it, and decode its text."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import io

@@ -1,7 +1,5 @@
 """Turn rows into the token sequences that sft trains on. With a chat template, that is what the template renders."""
 
-from __future__ import annotations
-
 import json
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Render a demonstration with the chat template, and find the characters of the turns that are trained on."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress

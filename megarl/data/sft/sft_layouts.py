@@ -1,7 +1,5 @@
 """Read a row as a demonstration: a conversation, a prompt with its response, or Alpaca's columns."""
 
-from __future__ import annotations
-
 import reprlib
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Join stored samples to the rows of their data, and make demonstrations of the best ones."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any

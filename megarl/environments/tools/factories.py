@@ -16,7 +16,7 @@ from megarl.environments.episode import Episode, OutOfTokens, awaited_at_exit
 from megarl.environments.messages import STOP_SECONDS, CloseFailed
 from megarl.environments.tools.signatures import signature_of
 from megarl.environments.tools.tool import Tool
-from megarl.plugins.loader import Unusable, first_line, load_function
+from megarl.plugins.loader import Unusable, first_line, load_function, user_signature
 from megarl.runtime.messages.secrets import print_traceback
 
 NO_TOOLS = ("reset", "get_reward")
@@ -166,7 +166,7 @@ class Factory:
 def _is_clean_up(close: Callable[..., Any]) -> bool:
     """Return whether a method `close` has no docstring, which a tool needs, and can be called without arguments."""
     try:
-        inspect.signature(close).bind()
+        user_signature(close).bind()
     except TypeError:
         return False
     return not inspect.getdoc(close)

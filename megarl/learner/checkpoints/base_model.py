@@ -1,7 +1,5 @@
 """Find the model that a checkpoint of adapters belongs to, by the records of the run that wrote it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from megarl.config import LoraConfig
@@ -36,7 +34,7 @@ def base_of(checkpoint: Path, given: Path | None = None) -> tuple[Path, LoraConf
         initial, path = (None, path) if has_same_adapter(None, record) else (path, values["model"]["base"])
         base = given or (BUILT_IN_MODEL if path == BUILT_IN else Path(path))
         hub_id = given is None and is_hub_id(path)
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         raise UserError(f"{run / 'config.yaml'} lacks the model.path and learner.lora of {checkpoint}") from None
     if hub_id:
         base = download(path)

@@ -1,7 +1,5 @@
 """What a checkpoint needs of the disk, known before the first one is written: its size, and the time to write it."""
 
-from __future__ import annotations
-
 import math
 import os
 import shutil

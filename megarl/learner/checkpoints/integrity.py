@@ -1,7 +1,5 @@
 """Check that the files of a checkpoint are as they were written. files.json holds the size and hash of each."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping
@@ -56,7 +54,7 @@ def recorded(checkpoint: Path) -> dict[str, list[Any]] | None:
         written = {name: UNHASHED if size is None else [int(size), hashed] for name, (size, hashed) in entries}
     except FileNotFoundError:
         return {}
-    except (IsADirectoryError, ValueError, TypeError):
+    except IsADirectoryError, ValueError, TypeError:
         return None
     inside = not any(Path(name).is_absolute() or ".." in Path(name).parts for name in written)
     return written if written and inside else None

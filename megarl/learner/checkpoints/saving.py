@@ -1,7 +1,5 @@
 """Write Megatron checkpoints in the background: tensors are copied first, then written while updates go on."""
 
-from __future__ import annotations
-
 import logging
 import time
 import warnings

@@ -4,8 +4,6 @@ Megatron decides which rank stores which shard, and hands the result to a save s
 needs another library and a helper process, which would outlive a killed rank. `DeferredSave` takes its place.
 """
 
-from __future__ import annotations
-
 import io
 from collections import defaultdict
 from collections.abc import Callable

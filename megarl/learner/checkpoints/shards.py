@@ -5,8 +5,6 @@ never called. Here `.metadata` may name only torch's metadata classes, and objec
 Transformer Engine's extra states, which it would unpickle, are never read: the supported fp8 recipes keep no state.
 """
 
-from __future__ import annotations
-
 import io
 import re
 import zipfile
@@ -30,7 +28,7 @@ from megarl.runtime.files import storage_cause
 from megarl.runtime.phases import report_progress
 from megarl.runtime.storage.io_errors import StorageError, read_bytes, with_retries
 
-Sharded: TypeAlias = ShardedTensor | ShardedTensorFactory
+Sharded: TypeAlias = ShardedTensor | ShardedTensorFactory  # noqa: UP040  isinstance needs the union itself
 OF_METADATA = [
     *("Metadata", "MetadataIndex", "StorageMeta", "TensorProperties", "_MEM_FORMAT_ENCODING"),
     *("TensorStorageMetadata", "BytesStorageMetadata", "ChunkStorageMetadata"),
@@ -128,7 +126,7 @@ class Shards(dcp.FileSystemReader):
             try:
                 if zipfile.ZipFile(self._bytes(place)).testzip() is None:
                     continue
-            except (zipfile.BadZipFile, FileNotFoundError, EOFError, ValueError, NotImplementedError):
+            except zipfile.BadZipFile, FileNotFoundError, EOFError, ValueError, NotImplementedError:
                 pass
             return place.relative_path
         return None

@@ -3,8 +3,6 @@
 The same passes give the entropies that sampler_check.py needs.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Set

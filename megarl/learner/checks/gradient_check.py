@@ -4,8 +4,6 @@ Each group of parameters is stepped along its computed gradient, in both directi
 change of the loss, so the ratio of the two is 1. That finds a wrong scale anywhere, but only gross errors of direction.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import defaultdict

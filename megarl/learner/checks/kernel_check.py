@@ -3,8 +3,6 @@
 Nothing here is collective, so a failure on one rank leaves no other waiting. safe_kernels.py acts on the results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial

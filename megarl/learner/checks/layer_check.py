@@ -4,8 +4,6 @@ The reference is megarl's own layer without fused kernels, sharded as the run's.
 exchange of tokens between experts, so the reference's gradient must in turn predict its own finite differences.
 """
 
-from __future__ import annotations
-
 import gc
 import re
 import socket

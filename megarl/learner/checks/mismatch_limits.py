@@ -1,7 +1,5 @@
 """How far an engine's log-probs may differ from the learner's, and the error that is raised beyond that limit."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import NamedTuple

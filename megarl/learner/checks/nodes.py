@@ -1,8 +1,6 @@
 """Check that all ranks belong to one run. Each node has its own packages, config, model and code; if they
 differed, the run would go on with a wrong result."""
 
-from __future__ import annotations
-
 import os
 import platform
 import socket

@@ -1,7 +1,5 @@
 """Groups of a model's parameters that the gradient check steps along their gradient, and restores."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager

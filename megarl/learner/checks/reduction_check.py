@@ -1,7 +1,5 @@
 """Check how gradients are added up: over ranks by known sums and equal copies, over micro-batches by their sum."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Which kernels a learner uses. On GPUs each must first pass kernel_check.py, or a safe one takes its place."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Sequence
 from functools import partial

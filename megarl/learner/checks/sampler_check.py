@@ -6,8 +6,6 @@ sum(d^2) / L^2) is a supermartingale (Fan, Grama and Liu's inequality), which ev
 e^-x (Ville's). With many tokens, sqrt(2 x) for the best bet is the usual z-score.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

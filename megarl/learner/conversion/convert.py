@@ -3,8 +3,6 @@
 One process does it, with one layer in memory at a time.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """A model on one rank whose weights are in memory for one layer at a time."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The Megatron side of the families whose layers differ from the common decoder's."""
 
-from __future__ import annotations
-
 from megarl.learner.families.builder import Builder
 from megarl.learner.families.deepseek_v3 import DeepseekV3Builder
 from megarl.learner.families.gemma3 import Gemma3Builder

@@ -1,7 +1,5 @@
 """The steps of building a Megatron model that a family may change."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """DeepSeek-V3 in Megatron: its multi-head latent attention, and group-limited routing."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Gemma 3 in Megatron: GELU, norm weights as offsets from 1, scaled embeddings, and norms behind attention and MLP."""
 
-from __future__ import annotations
-
 import math
 from copy import copy
 from dataclasses import dataclass

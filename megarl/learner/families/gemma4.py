@@ -1,7 +1,5 @@
 """Gemma 4 in Megatron, always with megarl's own attention and norms."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from copy import copy

@@ -1,7 +1,5 @@
 """gpt-oss in Megatron: biases on all linear layers, clamped gates, and attention sinks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import Any

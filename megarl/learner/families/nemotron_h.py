@@ -3,8 +3,6 @@
 Megatron's own hybrid model needs mamba-ssm, which runs only on CUDA, so nothing here could test it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import copy
 from dataclasses import replace
@@ -150,7 +148,7 @@ class Mamba2(MegatronModule):
             return mamba.convolve(stream.flatten(2), weight[:, 0], bias, packed_seq_params).view(stream.shape)
 
         weights, biases = (part.split([*self.convolved.values()]) for part in (self.conv_weight, self.conv_bias))
-        x, b, c = map(convolved, streams, counts, weights, biases)
+        x, b, c = map(convolved, streams, counts, weights, biases, strict=False)
         dt_bias, a_log, skip = (exchange.own_share(part) for part in (self.dt_bias, self.A_log, self.D))
         steps = F.softplus(of_all_tokens(steps, self.heads)[..., 0].float() + dt_bias.float())
         y = mamba.scan(x, steps, -a_log.float().exp(), b, c, packed_seq_params) + x * skip[:, None]

@@ -1,7 +1,5 @@
 """Qwen3.5 in Megatron: gated delta nets, gates on attention and on the shared expert, and zero-centred norms."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Megatron's gated delta net as Qwen3.5 has it, on flash-linear-attention's kernels or on their torch versions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

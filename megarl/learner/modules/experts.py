@@ -1,7 +1,5 @@
 """All experts of a layer in two of torch's grouped GEMMs, where Transformer Engine's grouped GEMM isn't used."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import Any

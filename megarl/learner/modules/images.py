@@ -3,8 +3,6 @@
 Every tensor- and context-parallel rank of the stages that take embeddings encodes its micro-batches' images itself.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Any

@@ -6,8 +6,6 @@ GSPO, arXiv 2507.18071, section 5.3). With rollout.routing_replay, every pass of
 chose while it sampled (Rollout Routing Replay, R3, arXiv 2510.11370).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Prefix trees and M-RoPE in Transformer Engine's attention."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum

@@ -1,7 +1,5 @@
 """Under LoRA, train chosen tokens' rows of the embedding and of the output layer: learner.lora.tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ that continues it, and the causal mask is aligned to the bottom right, so that t
 backward pass gathers them again, so a layer saves each token's key and value once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,8 +1,6 @@
 """transformers' vision encoder, frozen. Its weights and results stay on the host, so it holds no GPU memory while the
 policy is trained."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 

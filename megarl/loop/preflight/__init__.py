@@ -4,8 +4,6 @@ A check raises UserError to refuse, and reports other findings with `harmful`, `
 (megarl/runtime/messages/terminal.py).
 """
 
-from __future__ import annotations
-
 from megarl.algorithms.trial import check_own
 from megarl.config import Config
 from megarl.data.loading import Splits

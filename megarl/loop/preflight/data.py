@@ -1,7 +1,5 @@
 """The checks of a run's problems, the prompts that they become, and the reward on them."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections import Counter
@@ -98,14 +96,14 @@ def _check_python(key: str, python: str | None, is_used: bool) -> None:
     if not is_used:
         return warn(ADVICE, f"{key} is ignored: it runs only functions of yours", key)
     try:
-        command = [python, "-I", "-c", "import sys; print(sys.version_info >= (3, 10))"]
+        command = [python, "-I", "-c", "import sys; print(sys.version_info >= (3, 11))"]
         done = subprocess.run(command, capture_output=True, timeout=60, stdin=subprocess.DEVNULL)
     except (OSError, subprocess.TimeoutExpired) as error:
         raise UserError(
             f"{key}={python} can't be run ({error}); name an interpreter, such as VENV/bin/python"
         ) from None
     if done.stdout.split()[-1:] != [b"True"]:
-        raise UserError(f"{key}={python} is not Python 3.10 or later; name another interpreter")
+        raise UserError(f"{key}={python} is not Python 3.11 or later; name another interpreter")
 
 
 @of_each_task
@@ -303,7 +301,7 @@ def check_reward(config: Config, command: str, problems: Splits) -> None:
                 for prompt in others:
                     try:
                         tried(prompt)
-                    except (HarmfulFinding, ServiceDown):
+                    except HarmfulFinding, ServiceDown:
                         raise
                     except UserError as error:
                         words = f"{error}; make the reward handle such rows, or remove them"

@@ -1,7 +1,5 @@
 """The checks of what sft trains on: enough of each source's rows, and their reasoning."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import pairwise
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The checks that rollout.drafter fits the policy and the engines, before any of them starts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

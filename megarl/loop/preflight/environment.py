@@ -1,7 +1,5 @@
 """The checks that an environment loads, and that the model can use its tools."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Tries the user's functions on the first step's prompts, with made-up responses."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The checks of a run against this machine's GPUs, CPU and packages."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 

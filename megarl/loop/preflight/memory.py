@@ -1,7 +1,5 @@
 """The checks of a run against the memory of this node and its GPUs."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The checks of a run's models before a rank starts. The policy and its reference pass the same ones."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """How the checks treat what lies outside the job: a new run is refused, while one that has begun goes on."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,8 +1,6 @@
 """Validate tasks that tests score, which are code rows and Harbor's tasks: an empty attempt must fail, and the
 reference solution must pass. A run checks a sample of its code rows; `megarl doctor` checks both kinds."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Checks a template in recipe.teacher_prompt against the training rows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any

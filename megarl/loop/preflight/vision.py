@@ -1,7 +1,5 @@
 """The checks of a model that is to take images, before a rank starts."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 
 import numpy as np

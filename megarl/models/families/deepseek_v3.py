@@ -1,8 +1,6 @@
 """DeepSeek-V3 (arXiv 2412.19437), with R1, Moonlight and Kimi K2: multi-head latent attention (MLA), and experts that
 are chosen from the best groups, beside shared ones."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

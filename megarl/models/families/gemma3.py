@@ -1,7 +1,5 @@
 """Gemma 3, the text models (270M and 1B): gated GELU, norms around attention and MLP, a window in most layers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any
 

@@ -4,8 +4,6 @@ The larger models take a global layer's values from its keys' projection, and 26
 and E4B add an embedding for every layer, and their last layers reuse the keys and values of earlier ones.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 

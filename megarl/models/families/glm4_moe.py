@@ -1,7 +1,5 @@
 """GLM-4.5 and 4.6 with their Air: a few layers without experts, then experts beside one that all tokens share."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from megarl.models.keys import Experts, Family

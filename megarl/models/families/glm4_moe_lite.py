@@ -1,7 +1,5 @@
 """GLM-4.7-Flash: DeepSeek-V3's multi-head latent attention (MLA) with the experts of GLM-4.5."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from megarl.models.families import deepseek_v3, glm4_moe

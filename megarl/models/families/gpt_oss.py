@@ -1,7 +1,5 @@
 """gpt-oss, in bf16: experts with clamped gates, heads with sinks, and a short window in every other layer."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Llama: Llama 2 and 3, SmolLM2 and whatever else declares model_type llama."""
 
-from __future__ import annotations
-
 from megarl.models.keys import Family
 
 FAMILY = Family(

@@ -3,8 +3,6 @@
 The first 7B has sliding_window=4096; with null instead, it computes the same for texts of up to 4096 tokens.
 """
 
-from __future__ import annotations
-
 from megarl.models.keys import Family
 
 FAMILY = Family(

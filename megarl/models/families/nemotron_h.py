@@ -4,8 +4,6 @@ Attention has no rotary positions, and MLPs have a squared ReLU without a gate. 
 in a latent space that is narrower than the hidden states.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Qwen2 and Qwen2.5 (dense): Llama with a bias on queries, keys and values."""
 
-from __future__ import annotations
-
 from megarl.models.keys import Family
 
 FAMILY = Family(

@@ -1,7 +1,5 @@
 """Qwen3 (dense): Llama with a norm on every head's queries and keys."""
 
-from __future__ import annotations
-
 from megarl.models.keys import Family
 
 FAMILY = Family(

@@ -1,7 +1,5 @@
 """The text model of Qwen3.5 and 3.6: a gated delta net in three layers of four, gated attention in the others."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Qwen3.5 and 3.6 with experts in every layer, beside a gated one that all tokens share (35B-A3B and larger)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

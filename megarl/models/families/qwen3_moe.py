@@ -1,7 +1,5 @@
 """Qwen3 with experts in the place of every layer's MLP (30B-A3B, 235B-A22B)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from megarl.models.keys import Experts, Family

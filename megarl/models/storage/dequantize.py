@@ -1,7 +1,5 @@
 """Write an FP8 or MXFP4 checkpoint in bf16. Memory holds one output file and one tensor, whatever the model's size."""
 
-from __future__ import annotations
-
 import math
 import re
 import shutil

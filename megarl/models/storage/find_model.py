@@ -1,7 +1,5 @@
 """Find the model that a path or a name refers to, and provide it as a Hugging Face folder."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The generation settings of a Hugging Face folder, by transformers' precedence."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

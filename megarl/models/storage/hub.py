@@ -4,8 +4,6 @@ A name stands for the commit that the hub gives. Without the hub it stands for t
 under that name, and never for another one that happens to be in the cache.
 """
 
-from __future__ import annotations
-
 import fcntl
 import re
 from collections.abc import Iterator, Sequence
@@ -86,7 +84,7 @@ def resolve(name: str, kind: Kind) -> str:
     seconds = constants.HF_HUB_ETAG_TIMEOUT if cached_commit(name, kind) else PATIENCE
     try:
         return str(HfApi().repo_info(repo, repo_type=kind, revision=revision or None, timeout=seconds).sha)
-    except (errors.RevisionNotFoundError, errors.HFValidationError):
+    except errors.RevisionNotFoundError, errors.HFValidationError:
         raise
     except Exception as error:
         if (commit := cached_commit(name, kind)) is None:

@@ -1,7 +1,5 @@
 """Recognise a quantized checkpoint by its config.json: the formats that can be dequantized, and those that can't."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Mapping
@@ -42,7 +40,7 @@ def quantization_of(folder: Path) -> Quantization | None:
         return None
     try:
         found = _read(settings, read_json(folder / "config.json").get("model_type"))
-    except (AttributeError, KeyError, TypeError, ValueError):  # not of the shape that its quant_method has
+    except AttributeError, KeyError, TypeError, ValueError:  # not of the shape that its quant_method has
         found = f"quantization_config={json.dumps(settings)[:80]}"
     if isinstance(found, str):
         raise UserError(

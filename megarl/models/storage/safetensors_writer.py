@@ -4,8 +4,6 @@ The library's writer never flushes and ignores the result of close, which is whe
 file's length first, so the tensors that weren't written would load as zeros.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """What a folder's tokenizer_config.json must say for transformers to read its tokenizer.json as it is."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The safetensors files that transformers loads from a folder, and their tensors under the names that it gives them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from pathlib import Path, PurePath

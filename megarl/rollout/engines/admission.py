@@ -3,8 +3,6 @@
 These are estimates that only decide when and where a request runs. If they are too low, vLLM preempts or evicts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """What vLLM needs to compute DeepSeek-V3's multi-head latent attention (MLA) as transformers and the learner do."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -5,8 +5,6 @@ mask. Unlike its `return_sampling_mask`, that is asked for per request: the engi
 requests, under either model runner.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

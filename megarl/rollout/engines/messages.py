@@ -6,8 +6,6 @@ Progress, and a final WorkerDied if it can't go on. The leader of a multi-node e
 followers get only Start.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 

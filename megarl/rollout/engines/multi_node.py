@@ -4,8 +4,6 @@ It has one process on each. The leader, on the first node, is the engine as the 
 their node's vLLM workers, which the leader commands. If any of them dies, the engine is dead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The nodes of a run, and which of them each engine is started on."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable

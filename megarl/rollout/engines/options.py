@@ -1,7 +1,5 @@
 """The arguments of vllm.LLM for a config, and which configs this hardware can't serve."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The main thread's blocking interface to the rollout engines, which generate in the background."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, wait

@@ -1,7 +1,5 @@
 """Engines on the nodes of a Ray cluster, which the launcher need not manage; the only file that imports ray."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """One rollout engine across all of its processes: its state, which only this file changes, and its requests."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

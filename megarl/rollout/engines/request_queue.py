@@ -1,7 +1,5 @@
 """The requests and episodes that wait for room on an engine: in which order they start, and where."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

@@ -1,7 +1,5 @@
 """vLLM's arguments for speculative decoding, and a worker's MTP head or drafter."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Keeps a process running for each engine, and sends commands to several engines at once."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

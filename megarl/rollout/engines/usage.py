@@ -1,7 +1,5 @@
 """How engines use their KV cache: what they report, and the metrics that follow from it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Experts without a gate, as Nemotron has them, for vLLM's CPU build, whose kernels have only gated ones."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch.nn.functional as F

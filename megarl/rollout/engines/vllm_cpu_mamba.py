@@ -1,7 +1,5 @@
 """Keeps a weight sync's convolution weights where Mamba-2 reads them, in vLLM's CPU build."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Makes vLLM's decode context parallelism (DCP) read the KV cache inside CUDA graphs."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Drives vLLM inside an engine's process: generation steps, the weight version of each token, and sleep."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections import Counter

@@ -1,7 +1,5 @@
 """Structured outputs in an engine: when a request's grammar begins to apply, and which tokens it has allowed."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass, field
 from typing import Any

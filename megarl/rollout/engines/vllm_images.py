@@ -1,7 +1,5 @@
 """Images in requests to vLLM, as finished tokens and tensors: it reads the pixels that the learner reads."""
 
-from __future__ import annotations
-
 from typing import Any
 from weakref import WeakValueDictionary
 

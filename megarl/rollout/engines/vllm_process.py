@@ -1,7 +1,5 @@
 """Prepares a process to run vLLM: its imports, temporary files, tokenizer and network address."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What differs between the supported releases of vLLM. Each function says what goes when the oldest is dropped."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager, nullcontext

@@ -4,8 +4,6 @@ The worker reads messages between two steps of generation, so requests, aborts a
 requests are being answered. The process ends with its parent, whatever it is doing.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket
@@ -149,7 +147,7 @@ def main() -> None:
     status = 0  # os._exit skips vLLM's own teardown, which can hang when the parent is gone
     try:
         Worker(connection).work()
-    except (EOFError, BrokenPipeError, ConnectionResetError):  # the parent is gone
+    except EOFError, BrokenPipeError, ConnectionResetError:  # the parent is gone
         pass
     except Exception as error:
         status = 1

@@ -3,8 +3,6 @@
 Some parsers leave such a call in the content and others drop it, so this reads the text that the policy wrote.
 """
 
-from __future__ import annotations
-
 import re
 
 from megarl.data.chat.templates import TOOL_NAME

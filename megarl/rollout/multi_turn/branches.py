@@ -1,7 +1,5 @@
 """The trainer's side of one episode: carries out what the environment asks, with its turns running concurrently."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

@@ -5,8 +5,6 @@ Parsed for a ParseTurn, ChatRequest or BadRequest for a ReadRequest, Reply for a
 the parsers can't be used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime

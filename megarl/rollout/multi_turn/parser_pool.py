@@ -1,7 +1,5 @@
 """The parser processes of a task: one from the first question on, and more while questions queue up."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -4,8 +4,6 @@ They need a process of their own because vLLM can't be imported beside the learn
 exchanges over the socket FD.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """The processes that run an environment's code: starting one, checking that it can start, and listening to it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

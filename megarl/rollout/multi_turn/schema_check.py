@@ -1,7 +1,5 @@
 """Refuse a JSON schema that xgrammar parses but can't compile, which would otherwise fail only in an engine."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from functools import cache, lru_cache

@@ -26,8 +26,6 @@ Each turn has:
 - under a grammar, `constrained` and `forced`: how many of its tokens were constrained, and how many had no alternative.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """In the parser process: write finished turns as the reply of a chat API, whole or as server-sent events."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import time

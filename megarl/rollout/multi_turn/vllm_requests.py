@@ -1,7 +1,5 @@
 """In the parser process: read a request of any chat API as `vllm serve` does, up to the text of its prompt."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Asks a vLLM server for prompt log-probs. It runs in a reward worker: the replies are megabytes of JSON."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from functools import partial

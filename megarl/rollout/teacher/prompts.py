@@ -1,7 +1,5 @@
 """Self-distillation: gives graded samples the prompts under which the teacher scores their responses."""
 
-from __future__ import annotations
-
 from itertools import compress
 from statistics import fmean
 from typing import Any

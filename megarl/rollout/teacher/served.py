@@ -1,7 +1,5 @@
 """A task's served teacher, as rank 0 uses it, and its check before a run."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Measures how much time each part of an operation takes."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Rank 0 commands the engines and compares the checksums. The weights are never ga
 slices like any other rank.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from concurrent.futures import Future

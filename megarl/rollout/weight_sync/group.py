@@ -3,8 +3,6 @@
 The second kind is apart from every default process group, so that it can time out, be dropped and be built again.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import threading

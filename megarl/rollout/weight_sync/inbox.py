@@ -4,8 +4,6 @@ The buffers are GPU memory shared by CUDA IPC, or else shared host memory. The r
 nothing from under a collective. A pair of pipes for each worker says when a buffer is full and when it has been read.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import time

@@ -1,7 +1,5 @@
 """A vLLM worker's part in a weight sync: it loads its slices of each round from a rank's inbox or a process group."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

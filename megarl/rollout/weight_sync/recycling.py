@@ -3,8 +3,6 @@
 malloc maps every large block afresh, and its page faults take several times as long as the copy that fills it.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections import defaultdict
 

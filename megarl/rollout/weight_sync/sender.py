@@ -1,7 +1,5 @@
 """A rank's part in a weight sync: it packs slices of its shards, exchanges them, and fills its workers' inbox."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

@@ -1,7 +1,5 @@
 """Sources of weights other than a learner: those that one process holds whole, and the frozen parts of a model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Which ranks and vLLM workers take part in a weight sync, and through which endpoint each worker receives."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass

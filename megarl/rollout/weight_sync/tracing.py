@@ -1,7 +1,5 @@
 """Learns where a model's own loader puts each tensor, by running it on meta tensors and recording its copies."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -48,7 +46,7 @@ def trace(load: Load, name: str, whole: Box, shape: tuple[int, ...], dtype: torc
     try:
         with torch.no_grad(), recorder:
             load([(unstacked(name, expert), source) for expert, source in enumerate(sources)])
-    except (RuntimeError, NotImplementedError):  # it reads values, which meta tensors don't have
+    except RuntimeError, NotImplementedError:  # it reads values, which meta tensors don't have
         recorder.is_plain = False
     merged = [_merge(copies) for copies in recorder.copies.values()]
     copies = [copy for copy in merged if copy]

@@ -1,7 +1,5 @@
 """What both ends of a weight sync share: its errors, a worker's description and report, and shared memory."""
 
-from __future__ import annotations
-
 import os
 import socket
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Finds weights that change inside a vLLM worker between two syncs, by checksums of them as its kernels use them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The buffers of vLLM's LoRA layers as the destination of slices: its own loader takes only paths."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """The buffers of vLLM's adapters for experts as the destination of slices, and how its kernels add them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partialmethod

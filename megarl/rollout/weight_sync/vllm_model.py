@@ -5,8 +5,6 @@ quantised is *staged*: its slices fill a temporary layer, which is checksummed, 
 storage that CUDA graphs have captured.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager

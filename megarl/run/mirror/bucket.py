@@ -4,8 +4,6 @@ The mirror's mirror.json has the run's id and the attempt that may write. That o
 what the folder has sent or fetched.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """Before a run starts: check its mirror, and fetch the run from there if its folder is behind."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -182,6 +180,6 @@ def _damage(checkpoint: Path) -> str | None:
             with (checkpoint / name).open("rb") as file:
                 if expected and hashlib.file_digest(file, xxhash.xxh3_64).hexdigest() != expected:  # type: ignore[arg-type]
                     return f"{name} fails its checksum"
-    except (FileNotFoundError, ValueError, TypeError, AttributeError):
+    except FileNotFoundError, ValueError, TypeError, AttributeError:
         return f"{name} is missing or malformed"
     return None

@@ -4,8 +4,6 @@ Each pass sends the records and exports that have changed, then the checkpoints,
 whenever the machine is lost, LATEST names a whole checkpoint, and the records reach at least as far.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

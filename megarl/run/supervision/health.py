@@ -3,8 +3,6 @@
 `python -m megarl.run.supervision.health GPUS` checks the GPUs.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

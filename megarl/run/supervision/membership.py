@@ -4,8 +4,6 @@ Every attempt has a rendezvous of its own, so a lost node never has to leave one
 Anyone who reaches the store can write to it, so it holds only JSON; torch's elastic rendezvous unpickles its state.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import time
@@ -15,7 +13,7 @@ from concurrent.futures import wait
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from torch.distributed import TCPStore
 from torch.distributed.elastic.utils.distributed import get_free_port
@@ -23,7 +21,6 @@ from torch.distributed.elastic.utils.distributed import get_free_port
 from megarl.runtime.distributed.rendezvous import LOST_SECONDS
 from megarl.runtime.threads import in_thread, within
 
-T = TypeVar("T")
 HEARTBEAT_SECONDS = 2
 FOR_EVER = timedelta(days=20)  # torch's own limit would end a spare's wait
 LONGEST_TICK = 3.0
@@ -102,7 +99,7 @@ class ControlStore:
         line = f"\n{json.dumps(value)}"
         self.ask(lambda: self._store.append(key, line))  # type: ignore[attr-defined]  # not in torch's stubs
 
-    def ask(self, call: Callable[[], T]) -> T:
+    def ask[T](self, call: Callable[[], T]) -> T:
         answer, waited = in_thread(call), Stopwatch()
         while not wait([answer], 1).done:
             if min(seconds := waited.seconds, self._since_pulse.seconds) > LOST_SECONDS or seconds > STUCK_SECONDS:

@@ -1,7 +1,5 @@
 """One attempt's ranks on this node, under megarl's torchrun, and why they have ended."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Whether another attempt follows a failure. The first node decides, for all."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -52,7 +50,7 @@ class Restarts:
         if not (found := within(READ_SECONDS, self._look, otherwise=None)):
             return Outcome(UNAVAILABLE, f"{failure.cause}; {self.run_folder} hangs, so no restart follows", True)
         saved, done, seconds, is_stopped = found
-        if (furthest := tuple(map(max, (saved, done), self._furthest))) != self._furthest:
+        if (furthest := tuple(map(max, (saved, done), self._furthest, strict=True))) != self._furthest:
             self._furthest, self._in_a_row = furthest, 0
         if is_stopped:
             return Outcome(UNAVAILABLE, f"{failure.cause}; a stop was requested, so no restart follows", True)

@@ -1,7 +1,5 @@
 """Which node is to blame for failures that its health check doesn't show, such as those of a NIC or an NVLink."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Unlike torchrun, it listens on loopback only if there is one node, gives the ran
 a stop signal, and ends without a traceback.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

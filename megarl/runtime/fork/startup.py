@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import sys
 from pathlib import Path
@@ -29,7 +30,7 @@ def restart_to_fork() -> None:
 
 
 def may_fork() -> bool:
-    """Return whether this is a launcher with torch's CPU build, which can't have initialised CUDA when it forks."""
+    """Return whether this is a launcher that can't have initialised CUDA when it forks."""
     from megarl.runtime.libraries.versions import package_versions
 
     if os.environ.get(FORK) == "0" or os.environ.get("OMP_NUM_THREADS", "1") != "1":
@@ -44,4 +45,13 @@ def may_fork() -> bool:
         return False  # the user's hook, such as a debugger's, expects to run in every process
     if not (sys.stdin and sys.stdout and sys.stderr):
         return False
-    return package_versions(["torch"]).get("torch", "").endswith("+cpu")
+    return package_versions(["torch"]).get("torch", "").endswith("+cpu") or not has_driver()
+
+
+def has_driver() -> bool:
+    """Return whether NVIDIA's driver is installed. Loading its library initialises nothing."""
+    try:
+        ctypes.CDLL("libcuda.so.1")
+    except OSError:
+        return False
+    return True

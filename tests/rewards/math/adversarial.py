@@ -1,7 +1,5 @@
 """Responses made to hang, crash, fill or fool a grader; by what they try. None answers any of `REFERENCES`."""
 
-from __future__ import annotations
-
 MEGABYTE = 1_000_000
 
 

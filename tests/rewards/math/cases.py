@@ -4,8 +4,6 @@ r"""Our own grading benchmark: answers that are right in another spelling, and n
 put into one of a few responses. `WHOLE` holds responses where finding the answer is the point.
 """
 
-from __future__ import annotations
-
 RIGHT: dict[str, list[tuple[str, str]]] = {
     "integers": [
         ("42", "42"),

@@ -122,7 +122,7 @@ class Server:
             _, files, _, _ = socket.recv_fds(proxy, 1, 64)
             with proxy.makefile("rb") as rest:
                 request = marshal.load(rest)
-        except (EOFError, OSError):  # the proxy was killed meanwhile
+        except EOFError, OSError:  # the proxy was killed meanwhile
             proxy.close()
         else:
             if not (pid := os.fork()):

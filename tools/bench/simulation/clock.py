@@ -1,13 +1,9 @@
 """An event loop whose clock jumps to the next timer instead of waiting for it."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 from collections.abc import Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class _Skipping(selectors.SelectSelector):
@@ -32,7 +28,7 @@ class _VirtualLoop(asyncio.SelectorEventLoop):
         self.errors.append(context.get("exception") or RuntimeError(context["message"]))
 
 
-def run_virtually(main: Coroutine[Any, Any, T]) -> T:
+def run_virtually[T](main: Coroutine[Any, Any, T]) -> T:
     """Like asyncio.run. It also raises the error of a callback, and RuntimeError at a deadlock."""
     loop = _VirtualLoop()
     try:

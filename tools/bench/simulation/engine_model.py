@@ -3,8 +3,6 @@
 It skips from event to event. vllm_model.py has the real scheduler behind the same methods.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter, OrderedDict, deque
 from dataclasses import dataclass, field

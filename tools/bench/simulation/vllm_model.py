@@ -1,7 +1,5 @@
 """vLLM's own Scheduler and KVCacheManager without a model, behind the methods of `EngineModel`."""
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

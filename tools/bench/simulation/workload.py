@@ -1,7 +1,5 @@
 """What is simulated: a shipped config, and the lengths and verdicts of its responses. All of these are assumptions."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 
