@@ -106,7 +106,8 @@ def test_the_pods_train_the_readmes_config_from_their_volume_and_download_nothin
     (volume := tmp_path / "volume").mkdir()
     (volume / config["data"]["train"]).write_text(lines(*({"question": f"{n}+7?", "answer": n + 7} for n in range(8))))
     (volume / "mine.py").write_text("def score(response, ground_truth):\n    return len(response) % 2\n")
-    config["schedule"]["prompts_per_step"], config["rollout"]["max_response_tokens"] = 4, 24
+    config["schedule"]["prompts_per_step"] = 4
+    config["rollout"] = {"max_response_tokens": 24}
     config["reward"] = {"name": "mine:score"}
     for steps in (1, 2):
         config["run"] = {"steps": steps}
