@@ -8,10 +8,12 @@ FROM nvidia/cuda:13.0.2-devel-ubuntu24.04
 # Without libibverbs and its providers, NCCL falls back from InfiniBand or RoCE to TCP and prints no warning.
 # The code reward runs programs in bubblewrap.
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends g++ python3.12-dev python3.12-venv bubblewrap \
+    && apt-get install -y --no-install-recommends g++ python3-venv bubblewrap \
         libibverbs1 ibverbs-providers ibverbs-utils librdmacm1t64 \
-    && rm -rf /var/lib/apt/lists/* \
-    && python3.12 -m venv /opt/venv
+    && rm -rf /var/lib/apt/lists/*
+# Ubuntu 24.04 has no Python 3.14; uv's has its headers.
+RUN python3 -m venv /opt/uv && /opt/uv/bin/pip install --no-cache-dir uv \
+    && UV_PYTHON_INSTALL_DIR=/opt/python /opt/uv/bin/uv venv --seed --python 3.14 /opt/venv
 # VIRTUAL_ENV outranks the submitter's, which pyxis passes in, and the .venv of a mounted checkout.
 ENV PATH=/opt/venv/bin:$PATH VIRTUAL_ENV=/opt/venv
 WORKDIR /megarl

@@ -1,7 +1,7 @@
 # A terminal agent: Qwen3.5-4B on your tasks in Docker, asynchronously, on 8 GPUs of 80 GB. The settings
 # follow hamishivi/tmax at 1cce58a2, training/open-instruct/scripts/tmax/RL/qwen35_4b.sh. It first needs, in a checkout
 # (elsewhere, megarl doctor prints the lock's path):
-#   python3.12 -m venv vf && vf/bin/pip install -r megarl/locks/verifiers.lock
+#   python3.14 -m venv vf && vf/bin/pip install -r megarl/locks/verifiers.lock
 #   megarl train qwen3_5_4b_terminal environment.verifiers.env.taskset.dataset=./my_tasks
 # It is evaluated on Terminal-Bench 2.0, so don't train on that benchmark's tasks.
 run:

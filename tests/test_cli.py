@@ -3,6 +3,7 @@
 import io
 import json
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -378,7 +379,7 @@ def test_output_fits_a_terminal_that_knows_ascii_alone(project, monkeypatch, arg
         assert not ended.code
     sys.stdout.flush()
     lines = output.getvalue().decode("ascii").splitlines()
-    assert max(len(line) for line in lines if not line.startswith("learner.")) <= 80  # settings to paste
+    assert max(len(line) for line in lines if not re.match(r"\w+\.\w+=", line)) <= 80  # settings to paste
 
 
 SHIPPED = [line[1:] for file in CONFIGS.values() for line in file.read_text().splitlines()]

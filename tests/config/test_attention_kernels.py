@@ -13,7 +13,8 @@ from megarl.learner.families import builder_of, deepseek_v3
 from megarl.models.family import architecture
 from megarl.types import UserError
 
-A100, ADA, H100, B200, RTX_5090 = (Kernels(sm) for sm in ((8, 0), (8, 9), (9, 0), (10, 0), (12, 0)))
+A100, ADA, H100, B200 = (Kernels(sm) for sm in ((8, 0), (8, 9), (9, 0), (10, 0)))
+RTX_5090 = Kernels((12, 0), transformer_engine="2.17.1")
 CP = {"context_parallel_size": 2}
 
 

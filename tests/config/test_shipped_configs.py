@@ -22,6 +22,7 @@ from megarl.loop.preflight import check_run
 from megarl.planner.memory import gpus_of
 from megarl.planner.search import refusal_of
 from megarl.planner.speed_settings import pasted
+from megarl.runtime.libraries.versions import LOCKS
 from megarl.types import UserError
 
 ON_GPUS = [*MODELS, *WITH_IMAGES]
@@ -172,9 +173,10 @@ def test_the_code_and_the_asynchronous_config_train_with_a_shrunk_model(name, ov
 
 @pytest.mark.processes
 def test_the_terminal_config_names_the_step_that_its_first_lines_give():
-    with pytest.raises(UserError, match="create it: ") as refused:
+    with pytest.raises(UserError, match="after: ") as refused:
         load_tasks(load_config("qwen3_5_4b_terminal"), "train")
-    assert str(refused.value).partition("create it: ")[2] in CONFIGS["qwen3_5_4b_terminal"].read_text()
+    step = str(refused.value).partition("after: ")[2].replace(str(LOCKS), "megarl/locks")
+    assert step in CONFIGS["qwen3_5_4b_terminal"].read_text()
 
 
 def test_the_first_run_fits_one_gpu_of_24_gb_and_takes_under_an_hour():

@@ -13,6 +13,7 @@ import psutil
 import torch
 
 from emulated_gpu.device import call_site, native
+from megarl.runtime.memfd import memfd_create
 
 NODE = "EMULATED_NODE"  # names a folder in which processes tell each other how much memory they hold
 NO_IPC = "EMULATED_NO_IPC"  # `export` or `open`: this side of CUDA IPC fails, as in some containers
@@ -71,7 +72,7 @@ def _export(storage):
         raise RuntimeError("pidfd_getfd: Operation not permitted")
     size, index = storage.nbytes(), storage.device.index
     if storage.data_ptr() not in _exported:
-        file = os.memfd_create("cuda-ipc")
+        file = memfd_create("cuda-ipc")
         _write(file, ctypes.string_at(storage.data_ptr(), size))
         native.map_file(storage, file, size, True)
         _exported[storage.data_ptr()] = file, storage  # torch, too, keeps what another process may have opened

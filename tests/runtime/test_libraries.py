@@ -22,7 +22,7 @@ from megarl.runtime.processes import python_command, python_path
 from megarl.types import UserError
 
 ROOT = Path(__file__).parents[2]
-REFUSAL = "megatron-core 0.22.0 is not supported: megarl needs >=0.19,<0.22; install megatron-core 0.19.2 or 0.21.0"
+REFUSAL = "megatron-core 0.22.0 is not supported: megarl needs >=0.19,<0.22; install megatron-core 0.21.0"
 
 
 def distribution(folder, name, version, *lines):

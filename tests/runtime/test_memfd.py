@@ -8,7 +8,7 @@ import megarl
 from megarl.rollout.weight_sync.transfer import SharedMemory, map_file
 from megarl.runtime.memfd import memfd_create
 
-# What conda-forge's Python 3.12 lacks of a current build's os, signal, fcntl and mmap.
+# What conda-forge's Python lacks of a current build's os, signal, fcntl and mmap.
 OPTIONAL = (
     r"\bos\.(memfd_create|pidfd_open|copy_file_range)\(|\bos\.(MFD_|RWF_|P_PIDFD)|pidfd_send_signal|fcntl\.F_\w*SEAL"
     r"|MADV_FREE"

@@ -124,4 +124,5 @@ def lock_installation(name: str) -> str:
 def installation(name: str) -> str:
     if name == "verifiers":
         return f"set environment.python=vf/bin/python, after: python3.14 -m venv vf && vf/bin/{lock_installation(name)}"
-    return f"install {name} {LIBRARIES[name].locked} or {LIBRARIES[name].current} (docs/install.md)"
+    tested = dict.fromkeys([LIBRARIES[name].locked, LIBRARIES[name].current])
+    return f"install {name} {' or '.join(tested)} (docs/install.md)"

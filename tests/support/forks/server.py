@@ -1,5 +1,6 @@
 """A fork server: `python server.py SOCKET`, which is its standard input. See __init__.py."""
 
+import ctypes
 import fcntl
 import gc
 import importlib
@@ -43,10 +44,18 @@ IMPORTS = {  # besides their main modules, what such processes import as they go
 }
 
 
+def pidfd_open(pid):
+    """From the C library: conda-forge's Python is built without os.pidfd_open."""
+    system_call = 434  # on every architecture
+    if (descriptor := ctypes.CDLL(None, use_errno=True).syscall(system_call, pid, 0)) < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
+
+
 class Server:
     def __init__(self, path):
         self.path, self.listener = path, socket.socket(fileno=0)
-        self.owner = os.pidfd_open(int(path.with_name("owner").read_text()))
+        self.owner = pidfd_open(int(path.with_name("owner").read_text()))
         self.forks = {}  # pidfd -> pid, connection to its proxy
         self.proxy = self.pid = None  # in a fork: that connection, and its own pid
 
@@ -128,7 +137,7 @@ class Server:
             if not (pid := os.fork()):
                 self.proxy, self.pid = proxy, os.getpid()
                 return request, files
-            self.forks[os.pidfd_open(pid)] = pid, proxy
+            self.forks[pidfd_open(pid)] = pid, proxy
         for file in files:
             os.close(file)
         return None
