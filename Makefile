@@ -102,13 +102,14 @@ test-current: env-current $(VENV)/te-library/.ready $(CURRENT)/te-library/.ready
 	@CI=true $(subst $(VENV),$(CURRENT),$(PYTEST)) --tier=current $(ARGS)
 
 # Transformer Engine's compiled library of each stack, with the CUDA libraries that its environment lacks (3 GB).
+SOUND_CUBLAS = $(shell grep -o 'nvidia-cublas==[0-9.]*' megarl/runtime/libraries/known_defects.py)
 $(VENV)/te-library/.ready: requirements-gpu.lock | env
 	@$(VENV)/$(INSTALL) --upgrade --target $(@D) \
-		$$(grep -E '^(transformer-engine-cu13|nvidia-(cublas|cudnn-cu13|nccl-cu13|cuda-runtime|cuda-nvrtc))==' $<)
+		$$(grep -E '^(transformer-engine-cu13|nvidia-(cudnn-cu13|nccl-cu13|cuda-runtime|cuda-nvrtc))==' $<) $(SOUND_CUBLAS)
 	@touch $@
 $(CURRENT)/te-library/.ready: tests/requirements/current-emulated.lock $(CURRENT)/.ready
 	@$(VENV)/$(INSTALL) --upgrade --target $(@D) $$(sed -n 's/^transformer-engine==/transformer-engine-cu13==/p' $<) \
-		$$(grep -o 'nvidia-cublas==[0-9.]*' megarl/runtime/libraries/known_defects.py)
+		$(SOUND_CUBLAS)
 	@touch $@
 
 # System programs that tests start, as PROGRAM:DEBIAN_PACKAGE.

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from megarl.ops import reference
 
-FLASH_ATTENTION = "2.8.3"  # the newest version that Transformer Engine 2.17 accepts
+FLASH_ATTENTION = "2.8.3"  # a version that Transformer Engine 2.17 to 2.22 accept
 # By name: a function of (a packed micro-batch or None, *the inputs), and those inputs on the host.
 KernelTrials = dict[str, tuple[Callable[..., Tensor], dict[str, Tensor]]]
 # The kernels that have failed the start-up check. Plain torch computes in their place, in the whole process.

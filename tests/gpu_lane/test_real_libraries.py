@@ -29,7 +29,7 @@ def load(library, sites, scratch):
     return subprocess.run(command, env=variables, capture_output=True, text=True)
 
 
-def test_the_locked_library_loads_with_the_locked_cublas(tmp_path):
+def test_the_locked_library_loads_with_the_cublas_that_the_install_gives_it(tmp_path):
     assert (LOCKED / f"transformer_engine_cu13-{LIBRARIES['transformer-engine'].locked}.dist-info").is_dir()
     done = load(LOCKED, [LOCKED], tmp_path)
     assert done.returncode == 0, done.stderr
