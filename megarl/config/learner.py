@@ -199,6 +199,11 @@ class LearnerConfig(Section):
         context = " x context_parallel_size" * (self.context_parallel_size > 1)
         return f"tensor_model_parallel_size x pipeline_model_parallel_size{context}"
 
+    def without_recompute(self) -> LearnerConfig:
+        """Return these settings for a frozen model, which has no backward pass to recompute for."""
+        fields = {name: value for name, value in self.megatron.items() if not name.startswith("recompute_")}
+        return self.model_copy(update={"recompute": "none", "megatron": fields})
+
     def data_parallel_size(self, world_size: int) -> int:
         """Return how many groups, each learning from other sequences, `world_size` ranks form."""
         size = self.model_parallel_size * self.context_parallel_size

@@ -90,7 +90,7 @@ class LearnerModels:
         self._weight_stream = WeightStream(self.policy.module, self.arch, mesh, merged(self.policy.module))
         self._live_shards: dict[tuple[bool, bool], LiveShards] = {}  # by the arguments of `shards`
 
-    def _new_transformer_config(self, hf_config: Any) -> Any:
+    def _new_transformer_config(self, hf_config: Any, is_frozen: bool) -> Any:
         """Return a Megatron config for one model, with no weight initialization and with gradient reduction set.
 
         Each model needs a config of its own, because Megatron attaches its gradient hooks to the config.
@@ -106,15 +106,16 @@ class LearnerModels:
             if self.config.lora_tokens:
                 sum_tied_gradients(model)
 
-        megatron_config = transformer_config(hf_config, self.kernels.learner, self.config.model.precision)
+        learner = self.kernels.learner.without_recompute() if is_frozen else self.kernels.learner
+        megatron_config = transformer_config(hf_config, learner, self.config.model.precision)
         megatron_config.perform_initialization = False  # every weight is loaded
         megatron_config.finalize_model_grads_func = reduce_gradients
         return megatron_config
 
-    def _build(self, build: Callable[..., Stage], hf_config: Any) -> Stage:
+    def _build(self, build: Callable[..., Stage], hf_config: Any, is_frozen: bool = False) -> Stage:
         """Build a model with `build`, without its weights; again, if a kernel fails its check and is replaced."""
         while True:
-            module = build(hf_config, self._new_transformer_config(hf_config), self.mesh)
+            module = build(hf_config, self._new_transformer_config(hf_config, is_frozen), self.mesh)
             if self.kernels.accept(module, hf_config):
                 return module
             del module
@@ -142,7 +143,7 @@ class LearnerModels:
         if path := self.config.model.reference:
             reference_hf_config = read_hf_config(path)
             self.reference_arch = architecture(reference_hf_config)
-            self.reference = self._build(build_model, reference_hf_config).requires_grad_(False)
+            self.reference = self._build(build_model, reference_hf_config, is_frozen=True).requires_grad_(False)
             load_hf_weights(self.reference, self.reference_arch, self.mesh, path)
             self.token_multiple = math.lcm(self.token_multiple, token_multiple(self.reference.config))
         elif self.policy.frozen:

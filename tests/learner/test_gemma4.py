@@ -4,7 +4,7 @@ import json
 
 import pytest
 import torch
-from layout_ranks import Layout, config_for
+from layout_ranks import Layout, config_for, make_batch
 from model_families import GEMMA4
 from safetensors.torch import load_file
 from tiny_models import SHAPE
@@ -13,7 +13,8 @@ from megarl.config import LearnerConfig, LoraConfig
 from megarl.config.attention import Kernels, missing_kernel
 from megarl.learner.learner import Learner
 from megarl.learner.modules import packed
-from megarl.loop.preflight.model import check_model
+from megarl.learner.scatter import scatter
+from megarl.loop.preflight.model import check_model, check_reference
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.peft import PeftAdapter
 from megarl.rewards.choices import stated_answer
@@ -35,6 +36,16 @@ def test_what_would_cut_the_paths_between_layers_is_refused_only_where_they_exis
     with pytest.raises(UserError, match=message):
         check_model(config_for(str(gemma4_e), layout), "train")
     check_model(config_for(str(gemma4_text), layout), "train")
+
+
+def test_a_teacher_has_no_gradients_to_lose_to_full_recomputation(qwen2, gemma4_e, mesh):
+    scores = []
+    for recompute in ("full", "none"):
+        config = with_keys(config_for(str(qwen2), Layout(recompute=recompute)), "model", reference=str(gemma4_e))
+        check_reference(config)
+        learner = Learner(config, config.recipe, read_hf_config(qwen2), mesh)
+        scores.append(learner.reference_logprobs(scatter(learner, make_batch(config.recipe))))
+    assert scores[0].any() and torch.equal(*scores)
 
 
 def test_full_recomputation_is_also_refused_as_a_field_of_megatron(gemma4_e, mesh):

@@ -97,7 +97,8 @@ def check_reference(config: Config, *, weights: bool = True) -> None:
                 "same family"
             )
         check_vocabulary(tokenizer, arch.vocab_size, path)
-        _check_learner(config, hf_config, arch, config.learner.expert_model_parallel_size if arch.experts else 1)
+        frozen = config.model_copy(update={"learner": config.learner.without_recompute()})
+        _check_learner(frozen, hf_config, arch, config.learner.expert_model_parallel_size if arch.experts else 1)
         if config.data.images:
             check_vision(config, path, "sft", weights)
             check_same_images(config, path)
