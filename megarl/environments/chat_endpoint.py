@@ -150,7 +150,7 @@ class _Chat:
         turns = await asyncio.gather(*(served_turn(branch, request) for _ in range(request.choices)))
         if not (written := sum(said.written for said in turns)):
             return BadRequest(TOO_LONG, LIMIT_CODE)
-        choices = [_choice(request, said) | {"index": index} for index, said in enumerate(turns)]
+        choices: list[dict[str, Any]] = [_choice(request, said) | {"index": index} for index, said in enumerate(turns)]
         for said, choice in zip(turns, choices, strict=True):
             if said.written:
                 history.note(request, branch, start, said, choice["message"])

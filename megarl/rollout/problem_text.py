@@ -30,7 +30,8 @@ def with_problem(data: DataConfig, tokenizer: Any, prompt: Prompt, text: str) ->
     fields = {name: value for name, value in vars(prompt).items() if name != "token_ids"}
     whole = "\n".join(str(turn["content"]) for turn in turns) if turns else text
     columns = prompt.fields | dict.fromkeys(_problem_columns(prompt), text)
-    problem = Problem(**fields | {"text": whole, "turns": tuple(turns), "fields": columns})
+    fields.update(text=whole, turns=tuple(turns), fields=columns)
+    problem = Problem(**fields)
     return problem.as_prompt(encode_prompts(data, [problem], tokenizer)[0])
 
 

@@ -78,7 +78,9 @@ def _generation(config: Config, command: str, tokenizer: Any) -> dict[str, Any]:
 
 
 def _with_image_settings(keys: dict[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
-    new = keys | {name: bool(value) if name.startswith("do_") else value for name, value in settings.items()}
+    new: dict[str, Any] = keys | {
+        name: bool(value) if name.startswith("do_") else value for name, value in settings.items()
+    }
     for edge, bound in (("shortest_edge", "min_pixels"), ("longest_edge", "max_pixels")):
         if new.get(bound) is not None and edge in (new.get("size") or {}):  # some readers know only one of the two
             new["size"] = new["size"] | {edge: new[bound]}

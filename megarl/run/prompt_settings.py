@@ -37,10 +37,10 @@ def with_prompt_settings(config: Config, problems: Splits, command: str = "train
         config = config.with_prompt_settings(None, None, known[of_model])
     if config.eval.max_prompt_tokens is not None or "eval" not in problems or command == "sft":
         return config
-    known, key = problems["eval"].derived, ("longest prompt", config.model.path, config.data.model_dump_json())
-    if key not in known:
-        known[key] = _longest(config, problems)
-    return config.with_prompt_settings(None, known[key])
+    derived, key = problems["eval"].derived, ("longest prompt", config.model.path, config.data.model_dump_json())
+    if key not in derived:
+        derived[key] = _longest(config, problems)
+    return config.with_prompt_settings(None, derived[key])
 
 
 def with_chat_template(config: Config, problems: Splits) -> Config:

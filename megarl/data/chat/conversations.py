@@ -181,7 +181,7 @@ def _without_parts(number: int, message: dict[str, Any]) -> list[dict[str, Any]]
     content = message.get("content", "")
     if isinstance(content, str):
         return [message]
-    parts = content if isinstance(content, list) else [None]
+    parts: list[Any] = content if isinstance(content, list) else [None]
     kinds = [str(part.get("type")) if isinstance(part, dict) else "" for part in parts]
     if not {*kinds} <= {"text", "input_text", "output_text", "thinking", "tool_use", "tool_result"}:
         if message["role"] == "tool":

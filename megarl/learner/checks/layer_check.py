@@ -205,7 +205,7 @@ class _Trial:
         return (scale * torch.randn(hidden.shape, generator=self._generator)).to(hidden.dtype).to(hidden.device)
 
     def _call(self, layer: Any, hidden: Tensor, **changes: Any) -> Tensor:
-        arguments = self._arguments | changes | {"hidden_states": hidden}
+        arguments: dict[str, Any] = self._arguments | changes | {"hidden_states": hidden}
         if context := arguments.get("context"):  # Gemma 4's layers write to it
             arguments["context"] = replace(context, keys_and_values={**context.keys_and_values})
         router = getattr(layer.mlp, "router", None)

@@ -88,7 +88,7 @@ def online_renderer(model_config: Any, renderer: Any, template_kwargs: dict[str,
     """
     from vllm.renderers.online_renderer import OnlineRenderer
 
-    options = parsers | {"request_logger": None, "enable_auto_tools": True}
+    options: dict[str, Any] = parsers | {"request_logger": None, "enable_auto_tools": True}
     if "chat_template" in inspect.signature(OnlineRenderer).parameters:
         options |= {"chat_template": None, "chat_template_content_format": "auto"}
         return OnlineRenderer(model_config, renderer, default_chat_template_kwargs=template_kwargs, **options)

@@ -107,7 +107,7 @@ def _response(request: Any, completion: Json) -> Reply:
     stored = {response["id"]: response["output"]} if request.store else {}
     if not request.stream:
         return Reply(json.dumps(response), stored=stored)
-    begun = response | {"output": [], "status": "in_progress", "usage": None, "incomplete_details": None}
+    begun: Json = response | {"output": [], "status": "in_progress", "usage": None, "incomplete_details": None}
     whole: list[Json] = [{"type": f"response.{state}", "response": begun} for state in ("created", "in_progress")]
     whole += [event.model_dump(mode="json", by_alias=True) for event in events]
     whole.append({"type": "response.completed", "response": response})

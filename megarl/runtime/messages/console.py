@@ -28,7 +28,8 @@ class PlainConsole(Console):
         super().__init__(markup=False, emoji=False, highlight=False, **plain | options)
 
     def render_str(self, text: str, **options: Any) -> Text:
-        return super().render_str(printable(text), **(options | {"markup": False, "emoji": False}))
+        options.update(markup=False, emoji=False)
+        return super().render_str(printable(text), **options)
 
     def render(self, renderable: Any, options: ConsoleOptions | None = None) -> Iterable[Segment]:
         if isinstance(renderable, Text) and (plain := printable(renderable.plain)) != renderable.plain:
