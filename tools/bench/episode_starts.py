@@ -1,7 +1,6 @@
 """What it costs a worker when many episodes begin together, each with the client of the first example in agents.md.
 
-Everything but the engine is real, and the environment's settings are the defaults. To measure another release, put its
-checkout on PYTHONPATH: the example comes from there too.
+Everything but the engine is real, and the environment's settings are the defaults.
 """
 
 import argparse
@@ -81,14 +80,16 @@ async def play(count: int) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--episodes", type=int, default=1024)
-    count = parser.parse_args().episodes
+    parser.add_argument("--verify", action="store_true", help="let each client load the system's certificates")
+    options = parser.parse_args()
     raise_file_limit()
     page = (Path(megarl.__file__).parents[1] / "docs/agents.md").read_text()
     example = re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0]
+    example = example.replace("verify=False", f"verify={options.verify}")
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
         Path("agent.py").write_text(example + AGENT)
         save_tokenizer("model")
-        asyncio.run(play(count))
+        asyncio.run(play(options.episodes))
 
 
 if __name__ == "__main__":
