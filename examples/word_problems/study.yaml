@@ -1,4 +1,4 @@
-# Three recipes with two seeds each, from the model of sft.yaml. Steps: docs/results/learning.md.
+# Three recipes with two seeds each, from the model of sft.yaml. Steps: README.md.
 study:
   dir: runs/word_problems
   seeds: [0, 1]
