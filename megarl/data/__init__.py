@@ -1,1 +1,1 @@
-"""Problems, prompts and batches."""
+"""Problems and their prompts: reading, checking and rendering them."""
