@@ -134,7 +134,7 @@ class RewardConfig(Section):
     timeout_seconds: Runtime[float | None] = Field(
         None, gt=0, description="wall time limit per response; null: 30 x cpu_seconds"
     )
-    memory_mib: Changeable[int] = Field(2048, ge=512, description="address space limit of a worker")
+    memory_mib: Changeable[int] = Field(2048, ge=512, description="memory that a worker may allocate")
     recycle_after: Runtime[int] = Field(2000, ge=1, description="calls after which a worker is replaced")
     judge: JudgeConfig | None = Field(None, description="for reward.name=judge: url, model, prompt, limits")
     code: CodeConfig = Field(CodeConfig(), description="for reward.name=code: tests_key and sandbox limits")

@@ -76,7 +76,7 @@ def load_function(setting: str, name: str) -> Callable[..., Any]:
         module = _import(module_name)
     except (Exception, SystemExit) as error:  # the user's module may raise anything
         if setting == "reward.name" and (isinstance(error, MemoryError) or "failed to map segment" in str(error)):
-            enough = max(16384, 2 * (resource.getrlimit(resource.RLIMIT_AS)[0] >> 20))
+            enough = max(16384, 2 * (resource.getrlimit(resource.RLIMIT_DATA)[0] >> 20))
             raise Unusable(
                 f"{setting}={name}: importing {module_name} needs more than reward.memory_mib; try {enough}"
             ) from None

@@ -70,7 +70,7 @@ class RewardPool:
 
     - `cpu_seconds` is the CPU time for one response. A response that takes more gets the status TIMEOUT.
     - `wall_seconds` limits a call that waits instead of computing. The default is 30 times `cpu_seconds`.
-    - `memory_bytes` limits a worker's address space.
+    - `memory_bytes` limits the memory that a worker allocates.
     - `recycle_after` is the number of calls after which a worker is replaced.
     - `settings` is the whole section `reward`, for the judge and the code reward.
     - `nodes` are the other nodes that run workers.

@@ -57,7 +57,7 @@ def reward_functions(draft: Draft, functions: list[str]) -> None:
     if packages := sorted({name.partition(":")[0].partition(".")[0] for name in functions} & {*LARGE_PACKAGES}):
         names = " and ".join(packages)
         draft.set("reward.python", None, why=f"an interpreter that has {names}; null: megarl's")
-        draft.set("reward.memory_mib", 16384, why=f"address space to import {names}")
+        draft.set("reward.memory_mib", 16384, why=f"memory to import {names}")
         draft.steps.append(f"Set reward.python to an interpreter that has {names}.")
 
 

@@ -171,7 +171,7 @@ class Sandbox:
                 yield self._run(harness, job, case)
 
     def _start(self, job: dict[str, Any], stack: ExitStack) -> _Harness:
-        limits = {"AS": self._memory, "CORE": 0, "MSGQUEUE": 0, "NOFILE": OPEN_FILES}
+        limits = {"AS": self._memory, "DATA": self._memory, "CORE": 0, "MSGQUEUE": 0, "NOFILE": OPEN_FILES}
         limits["NPROC"] = self._processes + 1  # the harness counts
         job = job | {"limits": {f"RLIMIT_{name}": limit for name, limit in limits.items()}}
         job |= {"packages": [PACKAGES] if self._packages else [], "runner": self._runner if "asserts" in job else ""}

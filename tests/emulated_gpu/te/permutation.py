@@ -16,10 +16,11 @@ __all__ = [
 ]
 
 
-def make_row_id_map(routing_map, num_tokens, num_experts):
+def make_row_id_map(routing_map, num_tokens, num_experts, num_out_tokens):
     check(routing_map.shape == (num_tokens, num_experts), "the routing map must be [tokens, experts]")
 
     def compute(routed):
+        check(routed.sum() <= num_out_tokens, "the kernel would drop the routes beyond num_out_tokens")
         rows = routed.t().flatten().long().cumsum(0).view(num_experts, num_tokens).t() - 1
         return [torch.cat([torch.where(routed.bool(), rows, -1), rows.new_zeros(num_tokens, num_experts + 1)], 1)]
 
