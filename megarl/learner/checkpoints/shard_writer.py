@@ -8,7 +8,8 @@ import io
 from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, cast
 
 from megatron.core.dist_checkpointing.dict_utils import nested_values
 from megatron.core.dist_checkpointing.mapping import ShardedObject, is_main_replica
@@ -62,6 +63,7 @@ class DeferredSave:
         def write() -> list[WriteResult]:
             writer = FileSystemWriter(self.folder, per_thread_copy_ahead=0)  # which otherwise uses a CUDA stream
             writer.set_up_storage_writer(False, rank=self._rank, use_collectives=False)
+            writer.transforms = cast(Any, _PlainStreams())
             source: Any = _PacedSource(self._staged, self.file, advance, self._read)
             try:
                 return writer.write_data(writer.prepare_local_plan(self.plan), source).wait()
@@ -84,6 +86,14 @@ class DeferredSave:
             return data
         on_host = data.detach().to("cpu", copy=data.untyped_storage().data_ptr() in self._changing)
         return from_dlpack(on_host)  # a storage of its own size, over the same memory: torch would clone a view
+
+
+class _PlainStreams:
+    """Gives torch's writer the file itself. Its own wrapper flushes when it is collected, which after a failed write
+    is when the file is closed, and Python then prints a traceback."""
+
+    def transform_save_stream(self, item: WriteItem, file: io.IOBase) -> tuple[SimpleNamespace, list[str]]:
+        return SimpleNamespace(write=file.write, flush=file.flush, close=file.flush), []
 
 
 class _PacedSource:
