@@ -74,8 +74,8 @@ def layer_errors(learner: Learner, minibatch: RankMinibatch, seed: int) -> dict[
         return {}
     calls: dict[Any, dict[str, Any]] = {}
 
-    def keep(layer: Any, _: Any, arguments: dict[str, Any]) -> None:
-        calls.setdefault(layer, arguments)
+    def keep(layer: Any, positional: tuple[Any, ...], arguments: dict[str, Any]) -> None:
+        calls.setdefault(layer, dict(zip(["hidden_states"], positional, strict=False)) | arguments)
 
     with ExitStack() as hooks:
         for layer in layers.values():
@@ -205,12 +205,13 @@ class _Trial:
         return (scale * torch.randn(hidden.shape, generator=self._generator)).to(hidden.dtype).to(hidden.device)
 
     def _call(self, layer: Any, hidden: Tensor, **changes: Any) -> Tensor:
-        arguments: dict[str, Any] = self._arguments | changes | {"hidden_states": hidden}
+        arguments: dict[str, Any] = self._arguments | changes
+        del arguments["hidden_states"]
         if context := arguments.get("context"):  # Gemma 4's layers write to it
             arguments["context"] = replace(context, keys_and_values={**context.keys_and_values})
         router = getattr(layer.mlp, "router", None)
         with patched(router, "TopKRouter.router_replay", self._choice) if router else nullcontext():
-            output: Tensor = layer(**arguments)[0]
+            output: Tensor = layer(hidden, **arguments)[0]
             if torch.is_grad_enabled():  # selective recomputation routes again
                 output.backward(self._upstream.to(output.dtype, copy=True))
         return output.detach()
