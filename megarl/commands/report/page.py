@@ -22,6 +22,7 @@ from megarl.run.attempts import read_attempts
 FILES = Path(__file__).parent / "browser"
 BROWSER = ("page.html", "page.css", "page.js", "charts.js", "episodes.js", "failures.js", "samples.js", "comparison.js")
 NOT_COMPARED = ("run.dir",)
+GZIP_LEVEL = 4  # the default of 9 is many times slower on repetitive responses
 
 
 def page(runs: list[Run]) -> str:
@@ -35,7 +36,7 @@ def page(runs: list[Run]) -> str:
         "comparisons": comparisons(runs),
         "remarks": [remark for run in runs for remark in run.remarks],
     }
-    packed = b64encode(gzip.compress(json.dumps(data, separators=(",", ":")).encode(), mtime=0)).decode()
+    packed = b64encode(gzip.compress(json.dumps(data, separators=(",", ":")).encode(), GZIP_LEVEL, mtime=0)).decode()
     frame, style, *scripts = ((FILES / name).read_text(encoding="utf-8") for name in BROWSER)
     return frame.format(style=style, plotly=get_plotlyjs(), script="".join(scripts), data=packed)
 
