@@ -87,8 +87,8 @@ def test_every_family_converts_to_bf16_and_back_with_certificates(family, reques
 
 
 def test_a_tensor_that_is_written_wrongly_is_refused(qwen2, mesh, tmp_path, monkeypatch):
-    read_piece = LayeredModel.read_piece
-    monkeypatch.setattr(LayeredModel, "read_piece", lambda *arguments: read_piece(*arguments).flip(-1))
+    reader = LayeredModel.piece_reader
+    monkeypatch.setattr(LayeredModel, "piece_reader", lambda *given: lambda piece: reader(*given)(piece).flip(-1))
     with pytest.raises(UserError, match="isn't the same on both sides"):
         convert("to-megatron", qwen2, tmp_path / "out", None, mesh, certify=True)
     assert os.listdir(tmp_path) == []

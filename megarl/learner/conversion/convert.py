@@ -49,7 +49,7 @@ def to_megatron(source: Path, out: Path, precision: Precision | None, mesh: Mesh
     model = _empty_model(hf_config, precision, mesh)
     layered, not_read = LayeredModel(model, arch), f"; not read: {', '.join(files.unread)}" if files.unread else ""
     with new_folder(out) as written:
-        save_model(model, mesh, written, source, partial(layered.read_piece, files))
+        save_model(model, mesh, written, source, layered.piece_reader(files))
         del files  # which unmaps them
         carried = compare_carried(source, written / "hf")
         if certify:

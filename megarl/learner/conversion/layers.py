@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import lru_cache
 
 import torch
 from torch import Tensor
@@ -54,12 +55,20 @@ class LayeredModel:
         for weight, param in rows:
             param.data = self._read(files, weight, param).to(param.device, dtype or param.dtype).contiguous()
 
-    def read_piece(self, files: HuggingFaceFiles, piece: Tensor) -> Tensor:
-        """Return a new tensor with the values of a view of a parameter that isn't loaded."""
-        weight, param = self._by_address[piece.untyped_storage().data_ptr()]
-        assert piece.is_contiguous(), f"{weight.megatron} isn't stored in contiguous pieces"
-        values = self._read(files, weight, param).flatten().narrow(0, piece.storage_offset(), piece.numel())
-        return values.view(piece.shape).to(piece.dtype, copy=True)
+    def piece_reader(self, files: HuggingFaceFiles) -> Callable[[Tensor], Tensor]:
+        """Return a function that gives a new tensor with the values of a view of a parameter that isn't loaded."""
+
+        @lru_cache(1)  # a parameter's pieces, such as gate and up projection, are asked for one after the other
+        def whole(address: int) -> Tensor:
+            return self._read(files, *self._by_address[address]).flatten()
+
+        def read(piece: Tensor) -> Tensor:
+            address = piece.untyped_storage().data_ptr()
+            assert piece.is_contiguous(), f"{self._by_address[address][0].megatron} isn't stored in contiguous pieces"
+            values = whole(address).narrow(0, piece.storage_offset(), piece.numel())
+            return values.view(piece.shape).to(piece.dtype, copy=True)
+
+        return read
 
     def _read(self, files: HuggingFaceFiles, weight: Weight, param: Tensor) -> Tensor:
         (values,) = split(weight.layout, [files[name] for name in weight.hf], self.arch, 1)
