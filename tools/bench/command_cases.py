@@ -16,7 +16,6 @@ import data
 import datasets
 import long_run
 import pyarrow.json
-import samples
 import torch
 from safetensors.torch import load_file, save_file
 from tokenizers import ByteLevelBPETokenizer
@@ -27,7 +26,7 @@ import megarl.commands.samples
 from megarl.commands.prepare_data.command import main as prepare_data
 from megarl.commands.report.command import main as report
 from megarl.commands.report.status import read_status
-from megarl.config import Config, LearnerConfig, load_config
+from megarl.config import LearnerConfig, load_config
 from megarl.config.shipped import BUILT_IN_MODEL
 from megarl.learner.checkpoints.checkpoint import CheckpointStore
 from megarl.learner.conversion import certificate
@@ -40,11 +39,15 @@ from megarl.models.storage.dequantize import dequantize
 from megarl.recipes.published import SFT
 from megarl.run.resume import run_folder
 from megarl.runtime.storage.io_progress import fsync
+from megarl.samples.reader import run_file
+from megarl.samples.table import StoredSample, as_line
+from megarl.types import RewardStatus
 
 Work = Callable[[], object]
 Side = Callable[[Path], Work]
 ONE_RANK = ["learner.world_size=1", "learner.tensor_model_parallel_size=1"]
 WEIGHTS, LAYERS, HEAD, PROMPT_TOKENS = "model.safetensors", 24, 64, 1024
+PER_STEP, PER_PROMPT, CHARACTERS = 8000, 8, 2000  # samples; of a response
 CHATML = (
     "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
@@ -56,7 +59,7 @@ class Case:
     name: str
     make: Callable[[Path, int], None]  # writes an input of a size
     unit: str
-    tiny: int
+    tiny: int  # the size of the warm-up; 0 for a whole program, which has none
     usual: int
     ours: Side
     library: str = ""
@@ -163,9 +166,12 @@ def plain_checkpoint(folder: Path, loads: bool = False) -> Work:
 
 def rows(folder: Path, count: int) -> None:
     """Write problems like NuminaMath's, 500 to evaluate on, and a model with a byte-level BPE and a chat template."""
-    data.make_rows(count, folder)
-    rng = random.Random(1)
-    held_out = [data.text(rng, data.WORDS.split(), 250) for _ in range(500)]
+    rng, words = random.Random(1), data.WORDS.split()
+    held_out = [data.text(rng, words, 250) for _ in range(500)]
+    with (folder / "rows.jsonl").open("w") as file:
+        for _ in range(count):
+            row = {"problem": data.text(rng, words, 250), "answer": str(rng.randrange(10_000))}
+            print(json.dumps(row, ensure_ascii=False), file=file)
     (folder / "held.jsonl").write_text(
         "".join(json.dumps({"problem": text, "question": text, "answer": "1"}) + "\n" for text in held_out)
     )
@@ -208,14 +214,16 @@ def plain_script(folder: Path) -> Work:
     return work
 
 
-def run_config(folder: Path) -> Config:
+def run_keys(folder: Path) -> list[str]:
     keys = [f"model.path={folder}/hf", f"data.train={folder}/rows.jsonl", f"data.eval={folder}/held.jsonl"]
     keys += ["data.prompt_key=problem", "data.chat_template=true", f"data.max_prompt_tokens={PROMPT_TOKENS}"]
-    return load_config("quickstart", [*keys, "run.dir=run", *ONE_RANK])
+    return [*keys, "run.dir=run", *ONE_RANK]
 
 
 def started(folder: Path, again: bool = False) -> Work:
-    def work(config: Config = run_config(folder)) -> None:  # noqa: B008
+    config = load_config("quickstart", run_keys(folder))
+
+    def work() -> None:
         with run_folder(config, "train", True, check_run(config, "train", resume=True)):
             pass
 
@@ -234,8 +242,28 @@ def filtered_by_datasets(folder: Path) -> Work:
     return work
 
 
-def stored_samples(folder: Path, count: int) -> None:
-    samples.write_run(folder / "run", count, 2000)
+def stored_samples(folder: Path, samples: int) -> None:
+    """Write one step of made-up samples with a reward of two terms, and link the other steps' files to it."""
+    run, rng = folder / "run", random.Random(0)
+    words = ["".join(rng.choices("abcdefghijklmnopqrstuvwxyz0123456789\\\n", k=4)) for _ in range(5000)]
+    (run / "samples").mkdir(parents=True)
+    with run_file(run, "train", 1).path.open("w") as file:
+        for index in range(PER_STEP):
+            problem, sample = divmod(index, PER_PROMPT)
+            is_correct = rng.random() < 0.5
+            row = StoredSample(
+                **{"set": "train.jsonl", "step": 1, "kind": "train", "sample": sample, "answer": str(problem)},
+                **{"prompt_id": f"train.jsonl:{problem}", "row_id": f"mine-{problem}", "extracted": str(problem)},
+                prompt=" ".join(random.Random(problem).choices(words, k=CHARACTERS // 40 + 1)),
+                response=" ".join(rng.choices(words, k=CHARACTERS // 5)),
+                status=RewardStatus.CORRECT if is_correct else RewardStatus.WRONG,
+                reward=is_correct + 0.1,
+                parts={"math": float(is_correct), "format": 1.0},
+                **{"finish_reason": "stop", "ending": "answer", "tokens": CHARACTERS // 4, "weight_versions": [0, 0]},
+            )
+            file.write(as_line(row))
+    for step in range(2, samples // PER_STEP + 1):
+        os.link(file.name, run_file(run, "train", step).path)
 
 
 def read_by_pyarrow(folder: Path) -> Work:
@@ -252,20 +280,21 @@ def parsed_metrics(folder: Path) -> Work:
     return lambda: [*map(json.loads, (folder / "run/metrics.jsonl").read_text().splitlines())]
 
 
-def exported(folder: Path) -> Work:
-    return partial(megarl.commands.samples.main, [f"{folder}/run", "--out", "out.parquet"], "megarl samples")
+def exported(file: str, folder: Path) -> Work:
+    return partial(megarl.commands.samples.main, [f"{folder}/run", "--out", file], "megarl samples")
 
 
 def reported(folder: Path) -> Work:
     return partial(report, [f"{folder}/run", "--out", "report.html"], "megarl report")
 
 
-MODEL, STATE, ROWS = (model, "MB", 1, 200), (trained_model, "MB", 1, 100), (rows, "rows", 200, 86_000)
+MODEL, STATE, ROWS = (model, "MB", 1, 200), (trained_model, "MB", 1, 100), (rows, "rows", 200, 8600)
 RUN, COPY, PARSE = (
     (long_run_folder, "steps", 20, 200),
     ("safetensors copy", copied),
     ("parsing metrics", parsed_metrics),
 )
+SAMPLES = (stored_samples, "samples", PER_STEP, 40_000)
 CASES = [
     *(
         Case(f"`convert {command}`{part}", *MODEL, partial(converted, command, **options), *instead)
@@ -292,7 +321,8 @@ CASES = [
     Case("`prepare-data`", *ROWS, prepared, "a plain script", plain_script),
     Case("checks at the first start", *ROWS, started, "`datasets` load and filter", filtered_by_datasets),
     Case("checks at a restart", *ROWS, partial(started, again=True), "the first start", started),
-    Case("`samples`, to Parquet", stored_samples, "samples", 8000, 96_000, exported, "pyarrow read", read_by_pyarrow),
+    Case("`samples`, to JSONL", *SAMPLES, partial(exported, "out.jsonl"), "pyarrow read", read_by_pyarrow),
+    Case("`samples`, to Parquet", *SAMPLES, partial(exported, "out.parquet"), "pyarrow read", read_by_pyarrow),
     Case("`status`", *RUN, lambda folder: partial(read_status, folder / "run"), *PARSE),
     Case("`report`", *RUN, reported, *PARSE),
 ]

@@ -4,9 +4,11 @@
 
 Each measurement is a new process. It first does the work at a tiny size, so neither imports nor the memory of a tiny
 input count. The two sides take turns, and the table has the medians. Inputs are made up, and lie in the page cache.
+The commands of program_cases.py are whole programs instead: their imports count, and they run once.
 """
 
 import argparse
+import gc
 import json
 import multiprocessing
 import os
@@ -20,13 +22,19 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from command_cases import CASES, Case, Side
+import command_cases
+import function_cases
+import program_cases
+from command_cases import Case, Side
 
 from megarl.runtime.memory import give_back
 
+CASES = [*command_cases.CASES, *function_cases.CASES, *program_cases.CASES]
 FORK = multiprocessing.get_context("fork")
 SAMPLE_SECONDS = 0.01
-HEADER = "| Work | Size | CPU | Wall | Memory | Instead | Its CPU | Ratio |\n|---|--:|--:|--:|--:|---|--:|--:|"
+HEADER = (
+    "| Work | Size | CPU | Wall | Memory | Instead | Its CPU | Ratio | Growth |\n|---|--:|--:|--:|--:|---|--:|--:|--:|"
+)
 
 
 def anonymous_mib(process: int) -> float:
@@ -77,17 +85,24 @@ def made(case: Case, size: int, scratch: Path) -> Path:
 
 
 def compare(case: Case, size: int, scratch: Path, rounds: int) -> dict[str, Any]:
-    inputs = [made(case, case.tiny, scratch), made(case, size, scratch)]
+    inputs = [made(case, size, scratch) for size in (case.tiny, size) if size]
     sides = {"megarl": case.ours} | ({"instead": case.theirs} if case.theirs else {})
-    turns = [{name: measured(side, inputs) for name, side in sides.items()} for _ in range(rounds)]
+    turns = [{name: measured(side, inputs) for name, side in sides.items()} for _ in range(rounds if case.tiny else 1)]
     medians = {name: {key: median(turn[name][key] for turn in turns) for key in turns[0][name]} for name in sides}
-    return {"work": case.name, "size": f"{size:,} {case.unit}", "library": case.library, **medians}
+    about = {"work": case.name, "size": size, "unit": case.unit, "library": case.library, "is_program": not case.tiny}
+    return about | medians | {"turns": turns}
 
 
-def line_of(result: dict[str, Any]) -> str:
+def line_of(result: dict[str, Any], first: dict[str, Any]) -> str:
+    """Return a row of the table. Its growth is the CPU time over that of `first`, the same work at the first size."""
     ours, theirs = result["megarl"], result.get("instead")
-    cells = [result["work"], result["size"], f"{ours['cpu']:.2f} s", f"{ours['wall']:.2f} s", f"{ours['mib']:,.0f} MiB"]
-    cells += [result["library"], f"{theirs['cpu']:.2f} s", f"{ours['cpu'] / theirs['cpu']:.2f}"] if theirs else [""] * 3
+    cells = [result["work"], f"{result['size']:,} {result['unit']}", f"{ours['cpu']:.3g} s", f"{ours['wall']:.3g} s"]
+    cells.append("" if result["is_program"] else f"{ours['mib']:,.0f} MiB")
+    if theirs:
+        cells += [result["library"], f"{theirs['cpu']:.3g} s", f"{ours['cpu'] / theirs['cpu']:.2f}"]
+    else:
+        cells += ["no library does it", "", ""]
+    cells.append("" if result is first else f"{ours['cpu'] / first['megarl']['cpu']:.1f}")
     return f"| {' | '.join(cells)} |"
 
 
@@ -102,11 +117,16 @@ def main() -> None:
     if not cases:
         parser.error(f"--only matches none of: {'; '.join(case.name for case in CASES)}")
     print(HEADER, flush=True)
+    gc.freeze()  # as megarl's own processes do after their imports
     results = []
     with tempfile.TemporaryDirectory() as scratch:
-        for case, times in ((case, times) for case in cases for times in options.times):
-            results.append(compare(case, max(round(case.usual * times), case.tiny + 1), Path(scratch), options.rounds))
-            print(line_of(results[-1]), flush=True)
+        for case in cases:
+            of_case = []
+            for times in options.times:
+                size = max(round(case.usual * times), case.tiny + 1)
+                of_case.append(compare(case, size, Path(scratch), options.rounds))
+                print(line_of(of_case[-1], of_case[0]), flush=True)
+            results += of_case
     if options.out:
         options.out.parent.mkdir(parents=True, exist_ok=True)
         options.out.write_text(json.dumps(results, indent=1) + "\n")
