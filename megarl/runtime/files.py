@@ -21,14 +21,13 @@ from megarl.runtime.storage.guarded_folders import guard
 from megarl.runtime.storage.holders import this_process
 from megarl.runtime.storage.io_errors import StorageError, error_number, is_transient, with_retries
 from megarl.runtime.storage.lease import LEASE, accounts_for_flock, leased, live_holder
-from megarl.runtime.storage.outputs import is_own, publish, scratch, without_scratch
+from megarl.runtime.storage.outputs import publish, scratch, without_scratch
 from megarl.runtime.storage.shared import refresh
 from megarl.runtime.storage.urls import NOT_LOCAL, URL
 from megarl.types import UserError
 
 GIT_LFS = b"version https://git-lfs.github.com/spec/"
 BLOCK, BLOCKS = 1 << 20, 64  # a larger file's fingerprint reads this many bytes at this many places
-HOLDERS = r"(megarl [a-z-]+|an evaluation|a study)\Z"  # what earlier releases write into a lock file
 NO_LOCKS = (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK)
 # Errors by which the system refuses something whatever the program does, and what helps.
 REFUSALS = {
@@ -110,21 +109,16 @@ def fingerprint(path: Path) -> str:
 def locked(folder: Path, key: str, holder: str) -> Iterator[int]:
     """Lock `folder`, which the setting `key` names, for `holder`; yield the lock's file descriptor.
 
-    The folder's lease (lease.py) decides who holds it. It also takes a flock, which is all that earlier releases look
-    at. A child process that inherits the descriptor keeps others on this machine out while it lives. Raises UserError
-    if another process holds the folder.
+    The folder's lease (lease.py) decides who holds it. It also takes a flock, with which a child process that inherits
+    the descriptor keeps others on this machine out while it lives. Raises UserError if another process holds it.
     """
     guard(folder)
     refresh(folder).mkdir(parents=True, exist_ok=True)
-    with (folder / "lock").open("a+", encoding="utf-8", errors="replace") as lock:
+    with (folder / "lock").open("ab") as lock:
         is_free = any(_flock(lock, pause) for pause in (0, 0.05, 0.2))  # `holder` takes it for a moment
-        if is_free and is_own(folder / "lock", HOLDERS):  # any other file serves as a lock unchanged
-            with_retries(lambda: os.fstat(lock.fileno()).st_size and lock.truncate(0), folder / "lock")
         own = this_process(holder, lock.fileno())
         if not is_free and not accounts_for_flock(folder, own):
-            lock.seek(0)
-            held = lock.read().strip() or holder
-            raise UserError(f"{key}={folder}: {held} is running there; wait for it, or name another")
+            raise UserError(f"{key}={folder}: {holder} is running there; wait for it, or name another")
 
         def has_flock() -> bool:
             return is_free or lock.closed or _flock(lock)
@@ -134,7 +128,7 @@ def locked(folder: Path, key: str, holder: str) -> Iterator[int]:
             yield lock.fileno()
 
 
-def _flock(file: IO[str], pause: float = 0.0) -> bool:
+def _flock(file: IO[bytes], pause: float = 0.0) -> bool:
     """Try to lock a file after a pause; return False if another process has it locked."""
     time.sleep(pause)
     try:
@@ -152,12 +146,12 @@ def holder(folder: Path) -> str | None:
     fallen silent, or there is neither a lease nor flock."""
     own = this_process("", None)
     try:
-        with refresh(folder / "lock").open(encoding="utf-8", errors="replace") as lock:
+        with refresh(folder / "lock").open("rb") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
                 if not accounts_for_flock(folder, this_process("", lock.fileno())):
-                    return lock.read().strip() or "megarl"
+                    return "megarl"
             own = this_process("", lock.fileno())
     except FileNotFoundError:
         pass

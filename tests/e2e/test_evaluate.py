@@ -113,7 +113,7 @@ def refusal(config, *arguments, **options):
     def files():
         return {path: path.read_bytes() for path in Path(config.run.dir).rglob("*") if path.is_file()}
 
-    (Path(config.run.dir) / "lock").open("a").close()  # a new mtime would stand for an earlier release's job
+    (Path(config.run.dir) / "lock").open("a").close()
     before = files()
     with pytest.raises(UserError) as caught:
         opened(config, *arguments, **options)

@@ -1,7 +1,6 @@
 """A folder's lease between nodes whose flock is their own and whose clocks differ. A holder is a real process."""
 
 import errno
-import fcntl
 import os
 import shutil
 import signal
@@ -9,7 +8,6 @@ import socket
 import subprocess
 import sys
 import time
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -186,31 +184,18 @@ def test_a_restart_supersedes_an_attempt_that_still_has_the_flock(start, run, mo
         return
     with locked(run, "run.dir", "megarl sft") as lock:
         assert f"megarl sft on {socket.gethostname()} has taken it over" in first.communicate("\n")[0]
-        wait_until(lambda: holders.kernel_lock(lock), 20)  # which keeps earlier releases out
+        wait_until(lambda: holders.kernel_lock(lock), 20)
         fence()
 
 
-def test_an_earlier_release_is_kept_out_by_flock_and_keeps_others_out(run):
-    with locked(run, "run.dir", "a study"), (run / "lock").open() as old, pytest.raises(BlockingIOError):
-        fcntl.flock(old, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    with earlier_release(run):
-        assert holder(run) == "a study"
-        with pytest.raises(UserError, match="a study is running there"):
+def test_a_child_that_outlives_the_holder_keeps_others_out(run):
+    with locked(run, "run.dir", "a study") as lock:
+        child = subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[lock])
+    with child:
+        assert holder(run) == "megarl"
+        with pytest.raises(UserError, match="is running there"):
             take(run)
-
-
-@contextmanager
-def earlier_release(run):
-    with (run / "lock").open("a") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        print("a study", end="", file=lock, flush=True)
-        yield
-
-
-def test_a_dead_nodes_lease_does_not_stand_for_the_flock_of_an_earlier_release(start, run, watched):
-    kill(start(**ELSEWHERE))
-    with earlier_release(run), pytest.raises(UserError, match="a study is running there"):
-        take(run)
+    take(run)
 
 
 def test_a_dead_nodes_flock_keeps_nobody_out_once_its_lease_has_expired(start, run, watched):

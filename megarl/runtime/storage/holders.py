@@ -22,7 +22,6 @@ class Holder:
     pids: str = ""  # the boot and the pid namespace in which `pid` counts
     started: str = ""  # tells it from a later process with that pid
     flock: str = ""  # the `kernel_lock` that it has
-    lock_written: int = 0  # the lock file's mtime in ns, which an earlier release changes when it takes the flock
     path: str = ""  # this and the next two: of the lease, which a copy of the folder has in another place
     device: str = ""
     inode: int = 0
@@ -86,7 +85,6 @@ def this_process(what: str, lock: int | None) -> Holder:
         pids=pids,
         started=_started(os.getpid()) or "",
         flock="" if lock is None else kernel_lock(lock),
-        lock_written=0 if lock is None else os.fstat(lock).st_mtime_ns,
         slurm_job=job and f"{variables.get('SLURM_CLUSTER_NAME', '')}/{job}",
         requeues=_count("SLURM_RESTART_COUNT"),
         launch=variables.get("MEGARL_LAUNCH", ""),

@@ -3,6 +3,10 @@
 FOLDER/lease.megarl has a counter, which its holder increases every second, and a description of the holder. Whoever
 finds it watches the counter by their own monotonic clock, so the nodes' clocks may differ. A holder never gives up
 because its heartbeats are late. It calls `fence` before it changes the folder, and ends if the lease is another's.
+
+filelock's SoftFileLease can't replace this: it stops renewing for good once a storage outage has outlasted the lease,
+so a healthy run would have to end or lose its folder. It also gives the folder of a process that is suspended on this
+machine to a second job, and records nothing by which a restart could recognise its own earlier attempt.
 """
 
 from __future__ import annotations
@@ -89,14 +93,13 @@ def is_leased(path: Path) -> bool:
 def accounts_for_flock(folder: Path, own: Holder) -> bool:
     """Return whether the flock that `own` couldn't get is that of a holder of the lease, so that the lease decides.
 
-    A file server may keep a dead node's flock for ever. Otherwise it is that of an earlier release, which has no
-    lease, or of a child that has outlived the holder.
+    A file server may keep a dead node's flock for ever. Otherwise it is that of a child that has outlived the holder.
     """
     if (found := _read(refresh(folder / LEASE))) is None:
         return False
     other = found.holder
     has_orphan = bool(other.flock) and own.sees_alive(other) is False
-    return own.restarts(other) or (other.lock_written in (0, own.lock_written) and not has_orphan)
+    return own.restarts(other) or not has_orphan
 
 
 def live_holder(folder: Path, own: Holder) -> Holder | None:
