@@ -7,8 +7,8 @@ from typing import Any, get_args
 
 from pydantic import BaseModel, ValidationError
 
-from megarl.recipes.recipe import nearest
 from megarl.runtime.messages.secrets import public
+from megarl.runtime.messages.spelling import did_you_mean
 from megarl.types import UserError
 
 ADVICE = {"bool_type": ", true or false", "string_type": "; put it in quotes"}
@@ -106,7 +106,7 @@ def _describe(model: type[BaseModel], prefix: tuple[str, ...], error: Any) -> st
                 section = next(option for option in get_args(section) if option is not NoneType)
         known = list(section.model_fields)
         elsewhere = [f"{name}.{location[-1]}" for name in SECTIONS if location[-1] in _keys(model, name)]
-        hint = nearest(location[-1], known) or f"; known keys: {', '.join(known)}"
+        hint = did_you_mean(location[-1], known) or f"; known keys: {', '.join(known)}"
         if location[-1] in ELSEWHERE:
             hint = f"; this TRL or verl key is {ELSEWHERE[location[-1]]} here"
         elif location[-1] in ("min_p", "repetition_penalty"):

@@ -3,7 +3,7 @@
 import shutil
 from pathlib import Path
 
-from megarl.recipes.recipe import nearest
+from megarl.runtime.messages.spelling import did_you_mean
 from megarl.types import UserError
 
 PACKAGE = Path(__file__).parents[1]
@@ -21,7 +21,7 @@ def find_config(path: str | Path) -> Path:
         return CONFIGS[str(path)]
     names = ", ".join(CONFIGS)
     raise UserError(
-        f"config file {path} does not exist{nearest(path.stem, CONFIGS)}; the built-in configs are {names}, and "
+        f"config file {path} does not exist{did_you_mean(path.stem, CONFIGS)}; the built-in configs are {names}, and "
         "`megarl init "
         "NAME` copies one here"
     )

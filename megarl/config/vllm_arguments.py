@@ -5,7 +5,6 @@ change speed, memory or rounding, and may be set.
 """
 
 import ast
-import difflib
 import importlib.util
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
@@ -13,6 +12,7 @@ from pathlib import Path
 
 from pydantic import JsonValue
 
+from megarl.runtime.messages.spelling import did_you_mean
 from megarl.types import UserError
 
 VllmArguments = dict[str, bool | int | float | str | list[JsonValue] | dict[str, JsonValue] | None]
@@ -82,9 +82,8 @@ def check_known(names: Iterable[str]) -> None:
     known = engine_arguments()
     for name in names:
         if known and name not in known:
-            close = difflib.get_close_matches(name.replace("-", "_").lstrip("_"), known, n=1)
-            fix = f"did you mean {close[0]}?" if close else "see vllm.EngineArgs"
-            raise UserError(f"rollout.vllm.{name} is not an argument of the installed vLLM; {fix}")
+            hint = did_you_mean(name.replace("-", "_").lstrip("_"), known) or "; see vllm.EngineArgs"
+            raise UserError(f"rollout.vllm.{name} is not an argument of the installed vLLM{hint}")
 
 
 def engine_arguments() -> list[str]:

@@ -34,7 +34,8 @@ from megarl.environments.messages import (
 from megarl.environments.tools.loop import ToolLoop, load_tools
 from megarl.environments.tools.tool import Offer, ToolUnavailable
 from megarl.environments.verifiers.adapter import Adapter
-from megarl.plugins.loader import Unusable, first_line, load_function, number_of, user_signature
+from megarl.plugins.loader import Unusable, load_function, number_of, user_signature
+from megarl.runtime.messages.error_text import first_line
 from megarl.runtime.messages.secrets import print_traceback, redacted
 from megarl.runtime.signals import signals_like_sigterm
 from megarl.sample_endings import Ending
@@ -174,7 +175,8 @@ def failure_of(number: int, error: BaseException) -> Failed:
             return True
         return one.__cause__ is not None and is_limit(one.__cause__)
 
-    return Failed(number, f"{type(error).__name__}: {reason_of(error)}"[:MAX_ERROR], is_limit(error))
+    reason = f"{type(error).__name__}: {reason_of(error)}" if str(error) else first_line(error)
+    return Failed(number, reason[:MAX_ERROR], is_limit(error))
 
 
 def _main() -> None:

@@ -19,8 +19,8 @@ from megarl.config import Config
 from megarl.data.prompts import stable_hash
 from megarl.monitoring.mlflow_run import MlflowRun, import_mlflow
 from megarl.monitoring.wandb_run import NOT_UPLOADED, UPLOAD_SECONDS
-from megarl.plugins.loader import first_line
 from megarl.run.resume import keys_of
+from megarl.runtime.messages.error_text import first_line
 from megarl.runtime.messages.log import ADVICE, CORRECTED, alarm, is_alarm, lasting_alarm
 from megarl.runtime.messages.secrets import public
 from megarl.runtime.processes import describe_exit, kill_tree, python_command, python_path

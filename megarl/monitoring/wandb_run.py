@@ -14,8 +14,8 @@ from typing import Any
 
 import psutil
 
-from megarl.plugins.loader import first_line
 from megarl.runtime.distributed.rank import end_with_parent
+from megarl.runtime.messages.error_text import first_line
 from megarl.runtime.signals import ignore_stop_signals
 from megarl.types import UserError
 
@@ -82,7 +82,7 @@ def main() -> None:
     try:
         status, words = _log()
     except Exception as error:  # wandb raises those of its socket and its files too
-        status, words = 1, first_line(error)[:200] or type(error).__name__
+        status, words = 1, first_line(error)[:200]
     os.write(parent, words.encode(errors="replace"))
     for child in psutil.Process().children(recursive=True):
         with suppress(psutil.Error):

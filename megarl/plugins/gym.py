@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from importlib.metadata import version
 from typing import Any
 
-from megarl.plugins.loader import Unusable, first_line
+from megarl.plugins.loader import Unusable
 from megarl.runtime.libraries.versions import lock_installation
+from megarl.runtime.messages.error_text import first_line
 
 VERSION = "0.1.25"  # the lists of tasks that execute code or aren't reproducible hold for this release
 INSTALL = lock_installation("reasoning-gym")

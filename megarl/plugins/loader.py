@@ -20,7 +20,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from megarl.runtime.messages.secrets import redacted
+from megarl.runtime.messages.error_text import typed_line
 
 FUNCTION = r"[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*:[A-Za-z_]\w*"  # module:function
 ENVIRONMENT = "environment"  # the reward term that is the score of the episode's environment
@@ -80,7 +80,7 @@ def load_function(setting: str, name: str) -> Callable[..., Any]:
             raise Unusable(
                 f"{setting}={name}: importing {module_name} needs more than reward.memory_mib; try {enough}"
             ) from None
-        reason = f"{type(error).__name__}: {first_line(error)}"
+        reason = typed_line(error)
         package = module_name.partition(".")[0]
         lacks = isinstance(error, ModuleNotFoundError) and error.name == package
         where = f"; start megarl in the folder of {package}.py, or install it" if lacks else ""
@@ -92,11 +92,6 @@ def load_function(setting: str, name: str) -> Callable[..., Any]:
         file = getattr(module, "__file__", None) or "built into Python"
         raise Unusable(f"{setting}={name}: module {module_name} ({file}) has no function {function_name}")
     return function  # type: ignore[no-any-return]
-
-
-def first_line(error: BaseException) -> str:
-    """Return the first line of an error's message, without keys."""
-    return redacted((str(error).splitlines() or [""])[0])
 
 
 def own_line(error: BaseException) -> str:

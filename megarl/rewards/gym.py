@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import Any
 
 from megarl.plugins.gym import EXECUTING, create_dataset
-from megarl.plugins.loader import first_line
 from megarl.rewards.scoring import Batch, Limits, Score, Scorer, Settings
+from megarl.runtime.messages.error_text import first_line
 
 
 def limits(given: Limits, settings: Settings) -> Limits:

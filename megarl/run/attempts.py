@@ -22,6 +22,7 @@ from megarl.runtime.messages.log import fatal, log, unwritten, write_log
 from megarl.runtime.messages.secrets import redacted
 from megarl.runtime.messages.terminal import printable
 from megarl.runtime.storage.io_errors import best_effort
+from megarl.runtime.storage.json_lines import intact_records
 from megarl.runtime.storage.lease import Superseded, fence
 from megarl.runtime.storage.outputs import remove_own
 from megarl.types import Metrics
@@ -132,15 +133,16 @@ def _numbers(run: Path) -> list[int]:
 
 def _records(file: Path) -> list[dict[str, Any]]:
     """Return the lines that are whole."""
-    found = []
     with suppress(OSError):
-        for line in file.read_bytes().splitlines():
-            with suppress(ValueError, TypeError, AttributeError, OverflowError):
-                record = json.loads(line)
-                numbers = [record.get(name, 0) for name in ("start", "step", "seconds", "rollout")]
-                if 0 <= record.get("time", -1) < 1e11 and all(map(math.isfinite, numbers)):
-                    found.append(record | ({"cause": str(record["cause"])} if "cause" in record else {}))
-    return found
+        return intact_records(file.read_bytes().splitlines(), _checked)
+    return []
+
+
+def _checked(record: dict[str, Any]) -> dict[str, Any]:
+    numbers = [record.get(name, 0) for name in ("start", "step", "seconds", "rollout")]
+    if not (0 <= record["time"] < 1e11 and all(map(math.isfinite, numbers))):
+        raise ValueError("a damaged record")
+    return record | ({"cause": str(record["cause"])} if "cause" in record else {})
 
 
 def _failure(run: Path, attempt: int) -> str | None:

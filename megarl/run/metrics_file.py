@@ -1,11 +1,11 @@
 """The reader of a run's metrics.jsonl, which has one JSON object per step."""
 
-import json
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from megarl.runtime.storage.formats import migrate_first_step
+from megarl.runtime.storage.json_lines import intact_records
 from megarl.types import Metrics
 
 METRICS = "metrics.jsonl"
@@ -39,8 +39,5 @@ def trained_steps(rows: Sequence[Metrics]) -> list[Metrics]:
 
 
 def _parse(line: str) -> Metrics | None:
-    try:
-        row = json.loads(line)
-        return row | {"step": int(row["step"])}
-    except ValueError, KeyError, TypeError, OverflowError:
-        return None
+    rows = intact_records([line], lambda row: row | {"step": int(row["step"])})
+    return rows[0] if rows else None

@@ -15,6 +15,7 @@ from typing import Any
 
 from megarl.runtime.files import fingerprint
 from megarl.runtime.storage.io_errors import append
+from megarl.runtime.storage.json_lines import intact_records
 from megarl.runtime.storage.outputs import publish, scratch
 
 _FOLDER = "saved_code"
@@ -68,12 +69,9 @@ def record_change(run: Path, step: int, recorded: Code, now: Code) -> str:
 
 def code_changes(run: Path) -> list[str]:
     """Return each recorded change in words."""
-    changes = []
     with suppress(OSError):
-        for line in (run / _CHANGES).read_bytes().splitlines():
-            with suppress(ValueError, LookupError, TypeError):  # a crash has cut it off
-                changes.append(_described(run, json.loads(line)))
-    return changes
+        return intact_records((run / _CHANGES).read_bytes().splitlines(), lambda change: _described(run, change))
+    return []
 
 
 def _described(run: Path, change: Mapping[str, Any]) -> str:

@@ -16,9 +16,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from megarl.plugins.loader import Unusable, first_line
+from megarl.plugins.loader import Unusable
 from megarl.plugins.snapshot import Snapshot
 from megarl.runtime.distributed.rank import end_with_parent
+from megarl.runtime.messages.error_text import typed_line
 from megarl.types import ServiceDown, UserError
 from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.ipc import Stream
@@ -81,7 +82,7 @@ def join_parent(loop: asyncio.AbstractEventLoop, load: Callable[[Any], tuple[Any
     except Unusable as reason:
         stream.send(UserError(str(reason)[:MAX_ERROR]))
     except Exception as error:
-        stream.send(WorkerDied(f"failed with {type(error).__name__}: {first_line(error)}"[:MAX_ERROR]))
+        stream.send(WorkerDied(f"failed with {typed_line(error)}"[:MAX_ERROR]))
     else:
         stream.send(about)
         return stream, code

@@ -58,7 +58,9 @@ def decisions(function):
 
     def is_text(node):
         match node:
-            case ast.Call(ast.Name("str" | "repr" | "told" | "first_line"), [value]) | ast.FormattedValue(value):
+            case ast.Call(
+                ast.Name("str" | "repr" | "told" | "first_line" | "typed_line"), [value]
+            ) | ast.FormattedValue(value):
                 return is_error(value) or is_text(value)
             case ast.Attribute(value, name):
                 return name in MESSAGES or name == "args" and is_error(value) or is_text(value)

@@ -10,6 +10,7 @@ from megarl.commands.migration.shell import Command, commands
 from megarl.commands.migration.shell_values import Word, joined
 from megarl.commands.migration.text import one_line, shown
 from megarl.config import yaml12
+from megarl.runtime.dotted_keys import flattened
 from megarl.types import UserError
 
 OVERRIDE = re.compile(r"\+{0,2}(\w[\w-]*(?:[.@][\w@-]+)+|model_engine|reward_model|custom_reward_function)=(.*)", re.S)
@@ -145,9 +146,6 @@ def _parsed(key: str, text: str, where: str) -> Iterator[tuple[str, Setting]]:
 
 
 def _flat(key: str, value: Any, where: str) -> Iterator[tuple[str, Setting]]:
-    if not isinstance(value, dict):
-        yield key, Setting(value, where)
-        return
-    for name, inner in value.items():
-        if name != "_target_":  # Hydra's name of a section's class
-            yield from _flat(f"{key}.{name}" if key else str(name), inner, where)
+    for name, inner in flattened({key: value} if key else value, lambda *_: True).items():
+        if name == key or "_target_" not in name.split("."):  # Hydra's name of a section's class
+            yield name, Setting(inner, where)

@@ -1,6 +1,5 @@
 """The settings of another trainer: typed access, a record of which were used, and a line for each mistake."""
 
-import difflib
 import math
 import re
 from collections.abc import Iterable, Mapping
@@ -10,6 +9,7 @@ from typing import Any, NamedTuple
 
 from megarl.commands.migration.reading import Setting, Settings
 from megarl.commands.migration.text import one_line, shown
+from megarl.runtime.messages.spelling import did_you_mean
 
 REFERENCE = re.compile(r"\$\{(?:oc\.select:)?([\w.]+)(?:,[^{}]*)?\}")  # OmegaConf's, to another key
 KINDS = {bool: "true or false", int: "a whole number", float: "a number", str: "a text", list: "a list"}
@@ -115,8 +115,8 @@ class Source:
             elif fixed is None:
                 self.unknown.append(key)
                 known = [name for name in (*keys.defaults, *keys.fixed, *keys.irrelevant) if "*" not in name]
-                close = [f", did you mean {name}?" for name in difflib.get_close_matches(key, known, 1, 0.9)]
-                self.refuse(key, f"not a known key of {keys.trainer}{''.join(close)}; to drop it, append {key}=")
+                hint = did_you_mean(key, known, similarity=0.9)  # unrelated keys share long prefixes
+                self.refuse(key, f"not a known key of {keys.trainer}{hint}; to drop it, append {key}=")
             elif self.either(key, *KINDS) in (None, *fixed.values):
                 found.append(key)
             else:

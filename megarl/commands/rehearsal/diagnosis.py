@@ -23,6 +23,7 @@ from megarl.planner.step_time import compute_seconds
 from megarl.run.launcher import RunFailed
 from megarl.runtime.cgroups import memory_limit
 from megarl.runtime.memory import GIB
+from megarl.runtime.messages.secrets import redacted
 from megarl.runtime.processes import had_oom_kill
 from megarl.types import UserError
 
@@ -58,7 +59,7 @@ def out_of_memory(config: Config, phase: str, memory: Memory, usage: PhaseUsage,
         advice = f"the nearest layout that should fit: {pasted(changes)}"
     return RehearsalFailed(
         f"out of {memory} memory in phase {phase}, with {used:.3g} GiB in use and {planned:.3g} planned\n"
-        f"{error.splitlines()[0]}\n{advice}"
+        f"{redacted(error.splitlines()[0])}\n{advice}"
     )
 
 

@@ -12,6 +12,7 @@ from megarl.data.chat.conversations import Turn
 from megarl.data.chat.served import in_harmony, is_harmony, served_tool
 from megarl.data.placeholders import filled
 from megarl.plugins.images import in_parts, placed
+from megarl.runtime.messages.error_text import first_line
 from megarl.types import IMAGE_FILES, Image, UserError
 
 Tools = Sequence[dict[str, Any]]  # JSON schemas of functions, as in OpenAI's API
@@ -147,7 +148,7 @@ def render(
     except Exception as error:  # a template is a program: it raises jinja's errors, Python's and its own
         on, fix = _culprit(data, tokenizer, chat, add_generation_prompt, tools)
         at = f"{where}: " if where else ""
-        raise Unwritable(f"{at}this model's chat template fails{on}: {reason_of(error)}; {fix}") from None
+        raise Unwritable(f"{at}this model's chat template fails{on}: {first_line(error):.300}; {fix}") from None
 
 
 def render_all(
@@ -207,10 +208,6 @@ def try_render(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], generatio
         return render_unchecked(data, tokenizer, chat, generation, tools)
     except Exception:  # as in `render`
         return ""
-
-
-def reason_of(error: Exception) -> str:
-    return (str(error).splitlines() or [type(error).__name__])[0][:300]
 
 
 def _culprit(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], generation: bool, tools: Tools) -> tuple[str, str]:

@@ -17,7 +17,6 @@ from megarl.data.chat.templates import (
     TOOL_NAME,
     Unwritable,
     chat_of,
-    reason_of,
     render,
     render_unchecked,
     try_render,
@@ -25,6 +24,7 @@ from megarl.data.chat.templates import (
 )
 from megarl.models.storage.generation import generation_settings, stop_tokens
 from megarl.rewards.reasoning import after_reasoning
+from megarl.runtime.messages.error_text import first_line
 from megarl.types import UserError
 
 # Tags and boxes at the end of a prompt that a response is to fill. Tags that name the speaker don't count.
@@ -154,7 +154,7 @@ def _behind(data: DataConfig, tokenizer: Any, messages: Sequence[Turn], called: 
                 for turns in (marked, messages)
             )
         except Exception as error:  # as in `render`
-            fault = fault or reason_of(error)
+            fault = fault or first_line(error)[:300]
             continue
         if all(mark in probed for mark in marks):
             return text.removeprefix(_rest_of_call(data, tokenizer, turn) if "tool_calls" in turn else "")

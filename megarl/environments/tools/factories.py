@@ -16,7 +16,8 @@ from megarl.environments.episode import Episode, OutOfTokens, awaited_at_exit
 from megarl.environments.messages import STOP_SECONDS, CloseFailed
 from megarl.environments.tools.signatures import signature_of
 from megarl.environments.tools.tool import Tool
-from megarl.plugins.loader import Unusable, first_line, load_function, user_signature
+from megarl.plugins.loader import Unusable, load_function, user_signature
+from megarl.runtime.messages.error_text import typed_line
 from megarl.runtime.messages.secrets import print_traceback
 
 NO_TOOLS = ("reset", "get_reward")
@@ -61,7 +62,7 @@ class Factory:
         try:
             first = await _new(make)
         except Exception as error:  # the user's class may raise anything
-            reason = f"{type(error).__name__}: {first_line(error)}"
+            reason = typed_line(error)
             raise Unusable(f"{setting} must make an environment without arguments, but raises {reason}") from None
         factory = cls(setting, make, first)
         if factory._exit:  # this instance has only shown its tools, and its process may never play an episode
@@ -139,7 +140,7 @@ class Factory:
             await self._close(instance, error)
         except Exception as failure:  # the user's method may raise anything
             print_traceback()
-            episode.said.send(CloseFailed(f"{self._exit} raises {type(failure).__name__}: {first_line(failure)}"))
+            episode.said.send(CloseFailed(f"{self._exit} raises {typed_line(failure)}"))
         finally:
             timer.cancel()
 

@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
-from megarl.plugins.loader import Unusable, first_line
+from megarl.plugins.loader import Unusable
+from megarl.runtime.messages.error_text import first_line
 from megarl.types import UserError
 
 SCALARS = (int, float, str, bool, NoneType)

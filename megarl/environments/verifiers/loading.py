@@ -18,10 +18,11 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from megarl.plugins.loader import Unusable, first_line
+from megarl.plugins.loader import Unusable
 from megarl.runtime.libraries.patches import patch
 from megarl.runtime.libraries.supported import check_libraries
 from megarl.runtime.libraries.versions import installation
+from megarl.runtime.messages.error_text import typed_line
 from megarl.runtime.messages.secrets import with_variables, without_secrets
 
 KEY = "environment.verifiers"
@@ -55,7 +56,7 @@ def module_of(taskset: str) -> str:
 def reason(error: Exception) -> str:
     if callable(errors := getattr(error, "errors", None)):  # pydantic's
         return f"{'.'.join(map(str, errors()[0]['loc']))}: {errors()[0]['msg']}"
-    return f"{type(error).__name__}: {first_line(error)}"
+    return typed_line(error)
 
 
 def error_line(output: str) -> str:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Literal
 
 from megarl.runtime.files import write_whole
+from megarl.runtime.messages.error_text import first_line
 from megarl.runtime.messages.log import CORRECTED
 from megarl.runtime.messages.terminal import shortened, warn
 from megarl.types import UserError
@@ -71,7 +72,7 @@ def download(
             _note_revision(name, commit)
         return folder
     except Exception as error:  # the client raises dozens of types
-        why = hub_answer(error, name, "model") or f"the download failed ({_first_line(error)}); try again"
+        why = hub_answer(error, name, "model") or f"the download failed ({first_line(error)}); try again"
         raise UserError(f"{key}{name}: {why}") from None
 
 
@@ -156,7 +157,7 @@ def hub_answer(error: BaseException, name: str, kind: Kind) -> str | None:
     lost = [cause for cause in causes if type(cause).__module__.startswith(("httpx", "httpcore"))]
     if not lost and not any(isinstance(cause, errors.OfflineModeIsEnabled) for cause in causes):
         return None
-    cause = f"the hub can't be reached ({_first_line(lost[0])})" if lost else "HF_HUB_OFFLINE is set"
+    cause = f"the hub can't be reached ({first_line(lost[0])})" if lost else "HF_HUB_OFFLINE is set"
     commit = cached_commit(name, kind) or revision
     is_begun = kind == "model" and commit and (cache_folder(repo, kind) / "snapshots" / commit).is_dir()
     state = "only partly cached" if is_begun else "not in the cache"
@@ -222,7 +223,3 @@ def _causes(error: BaseException | None) -> list[BaseException]:
         found.append(error)
         error = error.__cause__
     return found
-
-
-def _first_line(error: BaseException) -> str:
-    return (str(error).splitlines() or [type(error).__name__])[0]

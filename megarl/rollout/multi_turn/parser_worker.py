@@ -22,9 +22,9 @@ from typing import Any
 from pydantic import ValidationError
 
 from megarl.environments.messages import BadRequest, ReadRequest, WriteReply
-from megarl.plugins.loader import first_line
 from megarl.rollout.engines.vllm_releases import parse_in_linear_time
 from megarl.rollout.multi_turn.parser_messages import Parsed, ParseTurn, Setup
+from megarl.runtime.messages.error_text import first_line
 from megarl.types import UserError
 from megarl.workers.process import parent_connection
 

@@ -20,6 +20,7 @@ from megarl.resharding.steps import EndpointRound
 from megarl.rollout.weight_sync.transfer import WeightTransferError
 from megarl.runtime.distributed.rendezvous import LOOPBACK, address_towards, loopback_store
 from megarl.runtime.libraries.patches import original, patch
+from megarl.runtime.messages.error_text import first_line
 
 
 def _arguments(
@@ -85,7 +86,7 @@ class SyncGroup:
         try:
             return action()
         except (RuntimeError, OSError) as error:
-            reason = str(error).splitlines()[0][:200]
+            reason = first_line(error)[:200]
         self.close()  # out here, where no traceback keeps the backend alive
         raise WeightTransferError(f"the process group of ranks and engines {what}: {reason}")
 

@@ -17,6 +17,7 @@ from torch.multiprocessing.reductions import rebuild_cuda_tensor, reduce_tensor
 
 from megarl.rollout.weight_sync.transfer import CudaIpcError, SharedMemory, WeightTransferError, map_file
 from megarl.runtime.libraries.patches import expect
+from megarl.runtime.messages.error_text import first_line
 
 IPC_DEVICE = 6  # position of the device's index among the arguments of rebuild_cuda_tensor
 
@@ -139,7 +140,7 @@ def _ipc_handle(tensor: Tensor) -> tuple[Any, ...]:
     try:
         return reduce_tensor(tensor)[1]
     except RuntimeError as error:
-        raise CudaIpcError(f"CUDA IPC failed: {str(error).splitlines()[0]}") from None
+        raise CudaIpcError(f"CUDA IPC failed: {first_line(error)}") from None
 
 
 def _open_ipc_handle(handle: tuple[Any, ...], device: torch.device) -> Tensor:
@@ -148,7 +149,7 @@ def _open_ipc_handle(handle: tuple[Any, ...], device: torch.device) -> Tensor:
     try:
         return rebuild_cuda_tensor(*arguments)
     except RuntimeError as error:
-        raise CudaIpcError(f"CUDA IPC failed: {str(error).splitlines()[0]}") from None
+        raise CudaIpcError(f"CUDA IPC failed: {first_line(error)}") from None
 
 
 def _shareable(size: int, device: torch.device) -> Tensor:

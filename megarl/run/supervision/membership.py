@@ -19,6 +19,7 @@ from torch.distributed import TCPStore
 from torch.distributed.elastic.utils.distributed import get_free_port
 
 from megarl.runtime.distributed.rendezvous import LOST_SECONDS
+from megarl.runtime.storage.json_lines import intact_records
 from megarl.runtime.threads import in_thread, within
 
 HEARTBEAT_SECONDS = 2
@@ -86,11 +87,8 @@ class ControlStore:
 
     def values(self, key: str) -> list[Any]:
         """Return all that was appended to the key, in one order for all nodes. What isn't JSON is not from a node."""
-        values = []
-        for line in self.ask(lambda: self._store.get(key) if self._store.check([key]) else b"").splitlines():
-            with suppress(ValueError):
-                values.append(json.loads(line))
-        return values
+        content = self.ask(lambda: self._store.get(key) if self._store.check([key]) else b"")
+        return intact_records(content.splitlines())
 
     def set(self, key: str, value: object) -> None:
         self.ask(lambda: self._store.set(key, json.dumps(value)))

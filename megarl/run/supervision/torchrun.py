@@ -31,6 +31,7 @@ from megarl.runtime.distributed.rank import LOST_A_RANK, USER_ERROR, end_with_pa
 from megarl.runtime.distributed.rendezvous import LOOPBACK, loopback_store
 from megarl.runtime.distributed.watchdog import STALLED
 from megarl.runtime.fork.standby import standby_pids, take_standby
+from megarl.runtime.messages.error_text import first_line
 from megarl.runtime.messages.streams import lossy_output
 from megarl.runtime.processes import describe_exit
 from megarl.runtime.signals import STOP_SIGNALS, signals_like_sigterm
@@ -169,7 +170,7 @@ def main() -> None:
     except KeyboardInterrupt:
         sys.exit(TERMINATED)
     except DistError as error:
-        sys.exit(f"megarl: error: rendezvous failed: {str(error).splitlines()[0]}")
+        sys.exit(f"megarl: error: rendezvous failed: {first_line(error)}")
     if failed:
         rank, code = failed
         sys.exit(code if code > 0 else f"megarl: error: rank {rank} {describe_exit(code)}")
