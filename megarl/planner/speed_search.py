@@ -17,7 +17,6 @@ from megarl.planner.search import (
     rank_counts,
     refusal_of,
     with_engines,
-    with_settings,
 )
 from megarl.planner.speed_settings import (
     SPEED_SETTINGS,
@@ -56,7 +55,7 @@ class SpeedSearch:
         ranks, rollout = config.learner.world_size or gpus, config.rollout
         # Colocated engines count as filling the GPUs, as they do by default.
         engines = ranks // rollout.tensor_parallel_size if rollout.placement == "colocated" else rollout.engines
-        self.given = self._as_it_is(with_settings(config, learner={"world_size": ranks}, rollout={"engines": engines}))
+        self.given = self._as_it_is(config.with_settings(learner={"world_size": ranks}, rollout={"engines": engines}))
         self._base = self._start = self.given or first
         with_best_engines = self.proposal(())
         if not with_best_engines or self._seconds(with_best_engines.layout) > WORTHWHILE * self._seconds(first):
@@ -96,7 +95,7 @@ class SpeedSearch:
         layouts = [same] if same else []
         for ranks in rank_counts(config, self._gpus):
             if ranks % config.learner.fewest_ranks == 0:
-                divided = with_settings(config, learner={"world_size": ranks})
+                divided = config.with_settings(learner={"world_size": ranks})
                 layouts += with_engines(divided, self._arch, self._gpus, self._gpu, self._lengths)
         fitting = [layout for layout in layouts if layout.refusal is None]
         for layout in sorted(fitting, key=lambda layout: layout.step / (WORTHWHILE if layout is same else 1)):
@@ -116,7 +115,7 @@ class SpeedSearch:
     def _proposal(self, settings: tuple[SpeedSetting, ...], layout: Layout) -> Proposal:
         config, overrides = self._config, {}
         expert_tp = config.learner.expert_tensor_parallel_size or layout.config.learner.tensor_model_parallel_size
-        config = with_settings(config, learner={"expert_tensor_parallel_size": expert_tp})
+        config = config.with_settings(learner={"expert_tensor_parallel_size": expert_tp})
         for key, value in (overrides_of(settings, config) | layout.settings).items():
             if value != attrgetter(key)(config):
                 overrides[key] = value

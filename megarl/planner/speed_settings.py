@@ -20,7 +20,6 @@ from megarl.models.decode_context import check_decode_context, decode_context_si
 from megarl.models.drafter import drafter_of, most_drafts
 from megarl.models.mtp import uses_head
 from megarl.planner.drafts import USUAL_DRAFTS
-from megarl.planner.search import with_settings
 from megarl.recipes.validation import mismatch_correction
 from megarl.types import UserError
 
@@ -49,11 +48,11 @@ class Run:
         return rollout.max_sequences < slots and responses / rollout.engines > slots / 2
 
     def decode_contexts(self, **rollout: Any) -> int:
-        return decode_context_size(with_settings(self.config, rollout=rollout), self.arch, bool(self.capability))
+        return decode_context_size(self.config.with_settings(rollout=rollout), self.arch, bool(self.capability))
 
     def has_head_beside_drafter(self) -> bool:
         own = {"speculative_tokens": USUAL_DRAFTS, "drafter": None}
-        return bool(self.config.rollout.drafter) and uses_head(with_settings(self.config, rollout=own))
+        return bool(self.config.rollout.drafter) and uses_head(self.config.with_settings(rollout=own))
 
     def can_quantize(self, by_block: bool) -> bool:
         """Scales per block are the more exact, but need Hopper, and vLLM can't give them to gpt-oss."""

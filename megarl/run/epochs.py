@@ -31,7 +31,7 @@ def counted_epochs(config: Config, command: str) -> Config:
     findings_of(lambda: counts.append(_prompts(config, command)))  # the checks report them
     epoch = counts[0] // config.schedule.prompts_per_step
     intervals = {f"{action}_every": epoch for action in run.every_epoch}
-    config = config.model_copy(update={"run": run.model_copy(update={**intervals, "every_epoch": []})})
+    config = config.with_settings(run={**intervals, "every_epoch": []})
     if run.epochs is not None:
         config = config.with_steps(_first_step(config) + math.ceil(round(run.epochs * epoch, 9)))
     if line := next(length_contradictions(config), None):

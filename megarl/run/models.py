@@ -58,8 +58,7 @@ def with_adapter_images(config: Config) -> Config:
     sizes = {"size", "min_pixels", "max_pixels"}  # they overrule each other
     if sizes & data.image_processor.keys():
         settings = {name: value for name, value in settings.items() if name not in sizes}
-    data = data.model_copy(update={"image_processor": settings | data.image_processor})
-    return config.model_copy(update={"data": data})
+    return config.with_settings(data={"image_processor": settings | data.image_processor})
 
 
 def check_before_download(config: Config) -> None:

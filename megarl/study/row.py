@@ -23,8 +23,7 @@ class Row:
 
     def changed(self, section: str, **values: Any) -> Row:
         """Return the row with other values of keys of one section."""
-        keys = getattr(self.config, section).model_copy(update=values)
-        return replace(self, config=self.config.model_copy(update={section: keys}))
+        return replace(self, config=self.config.with_settings(**{section: values}))
 
     @property
     def folder(self) -> Path:

@@ -17,7 +17,6 @@ from megarl.algorithms.loss import is_per_token
 from megarl.models.family import architecture, read_hf_config
 from megarl.ops.tuning import TILES
 from megarl.planner.memory import budget, communicators, of_rollout, of_update
-from megarl.planner.search import with_settings
 from megarl.planner.step_time import Lengths, executed_flop
 
 HERE = Path(__file__).parent
@@ -84,7 +83,7 @@ def assert_planned(evaluated, case, layers):
     if not config.recipe.needs_critic:
         length = learner.micro_batch_tokens / -(-learner.micro_batch_tokens // config.max_trained_tokens)
         prompt = config.data.max_prompt_tokens
-        unshared = with_settings(config, learner={"share_prompts": False})  # each counted sample has its own prompt
+        unshared = config.with_settings(learner={"share_prompts": False})  # each counted sample has its own prompt
         flop = executed_flop(unshared, arch, Lengths(prompt, length - prompt), update=True)
         tokens = counts["micro_batches"] * learner.micro_batch_tokens * learner.data_parallel_size(ranks) / ranks
         responses = round(learner.micro_batch_tokens / length * (length + 1 - prompt))  # the last token is no input

@@ -35,7 +35,7 @@ from megarl.models.architecture import Architecture  # noqa: E402
 from megarl.planner.drafts import Drafter  # noqa: E402
 from megarl.planner.engine_rates import engine_rates  # noqa: E402
 from megarl.planner.memory import planned_architecture  # noqa: E402
-from megarl.planner.search import Layout, layouts, planned_budget, ranked, with_engines, with_settings  # noqa: E402
+from megarl.planner.search import Layout, layouts, planned_budget, ranked, with_engines  # noqa: E402
 from megarl.planner.speed_search import SpeedSearch  # noqa: E402
 from megarl.planner.speed_settings import Effect  # noqa: E402
 from megarl.planner.step_time import Lengths, compute_seconds  # noqa: E402
@@ -63,7 +63,7 @@ class Simulator:
     def __init__(self, name: str, config: Config, arch: Architecture, file: Path) -> None:
         self.name, self.arch, self.file, self.lengths = name, arch, file, mean_lengths(ALL[name], config)
         self.stored = json.loads(file.read_text()) if file.exists() else {}
-        self.sync = sync_seconds(with_settings(config, rollout={"engines": 1}), arch, config.learner.world_size, H100)
+        self.sync = sync_seconds(config.with_settings(rollout={"engines": 1}), arch, config.learner.world_size, H100)
 
     def step(self, config: Config) -> float:
         memory = planned_budget(config, self.arch, H100)

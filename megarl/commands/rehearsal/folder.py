@@ -35,8 +35,7 @@ def rehearsal_folder(config: Config, keep: bool = False) -> Iterator[Config]:
     if given.is_symlink() or given.name in ("", ".."):
         given = given.resolve()
     folder = given.parent / (given.name + SUFFIX)
-    run = config.run.model_copy(update={"dir": str(folder / RUN), "mirror": None})
-    moved = config.model_copy(update={"run": run})
+    moved = config.with_settings(run={"dir": str(folder / RUN), "mirror": None})
     if launched_by_megarl():
         yield moved
         return

@@ -114,4 +114,4 @@ def _with_fullest_micro_batch(config: Config, ranks: int) -> Config:
     learner, schedule = config.learner, config.schedule
     prompts = -(-(schedule.minibatch_prompts or schedule.prompts_per_step) // learner.data_parallel_size(ranks))
     tokens = min(learner.micro_batch_tokens, prompts * config.max_group_size * config.max_trained_tokens)
-    return config.model_copy(update={"learner": learner.model_copy(update={"micro_batch_tokens": tokens})})
+    return config.with_settings(learner={"micro_batch_tokens": tokens})

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from pathlib import Path
+from typing import Any
 
 import torch
 
@@ -67,7 +68,7 @@ def worst_case(config: Config) -> Config:
     periods = (run.checkpoint_every, run.keep_every)
     saves_early = run.best_metric or run.checkpoint_minutes or any(0 < every < run.steps for every in periods)
     batches_in_flight = config.schedule.max_staleness + 1
-    changes = {
+    changes: dict[str, dict[str, Any]] = {
         "run": {
             "steps": max(STEPS + _tries_trees(config), batches_in_flight),
             "checkpoint_every": int(bool(saves_early)),  # then the second step overlaps the writing
@@ -82,7 +83,7 @@ def worst_case(config: Config) -> Config:
         "schedule": {"reference_every": min(config.schedule.reference_every, 1)},
         "critic": {"head_start_steps": 0},
     }
-    return config.model_copy(update={n: getattr(config, n).model_copy(update=values) for n, values in changes.items()})
+    return config.with_settings(**changes)
 
 
 def _tries_trees(config: Config) -> bool:

@@ -19,7 +19,6 @@ from megarl.learner.checks.mismatch_limits import MismatchError
 from megarl.learner.learner import Learner
 from megarl.loop.job import Job
 from megarl.models.family import read_hf_config
-from megarl.planner.search import with_settings
 from megarl.planner.speed_settings import (
     SPEED_SETTINGS,
     WORTHWHILE,
@@ -64,7 +63,7 @@ def tune(config: Config, problems: Splits, minutes: float) -> None:
     """
     deadline, config = time.monotonic() + 60 * minutes, worst_case(with_prompt_settings(config, problems))
     as_in_training = {"temperature": config.rollout.temperature, "top_p": 1.0, "top_k": 0}  # for `probe_policy`
-    with Job(with_settings(config, eval=as_in_training, rollout={"verify_every": 0}), resume=False) as job:
+    with Job(config.with_settings(eval=as_in_training, rollout={"verify_every": 0}), resume=False) as job:
         config, job.stop = job.config, NoStop(job.log.folder, Path(config.model.path), job.mesh)
         hf_config = read_hf_config(config.model.path)
         learner = Learner(config, config.recipe, hf_config, job.mesh, temperature=config.rollout.temperature)

@@ -58,7 +58,7 @@ def _launch(config: Config, arguments: list[str], found: object) -> None:
     """The ranks' logs go to a temporary folder, which stays only if one of them fails."""
     logs = tempfile.mkdtemp(prefix="megarl-replay-")
     try:
-        launch(config.model_copy(update={"run": config.run.model_copy(update={"dir": logs})}), arguments, found)
+        launch(config.with_settings(run={"dir": logs}), arguments, found)
     except UserError, KeyboardInterrupt:
         shutil.rmtree(logs, ignore_errors=True)
         raise

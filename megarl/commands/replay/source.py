@@ -92,9 +92,8 @@ def replay_config(run: Path, overrides: list[str]) -> Config:
     config = load_config(config_file(run), overrides)
     for key, value, _ in differing(config, recorded_config(run), FREE):
         raise UserError(f"{key}={value!r}: a replay computes what the run did; change only the learner's layout")
-    changes = {"learner": {"offload": "none"}, "optim": {"max_refused_updates": 2**62}, "rollout": {"drafter": None}}
-    config = config.model_copy(
-        update={name: getattr(config, name).model_copy(update=new) for name, new in changes.items()}
+    config = config.with_settings(
+        learner={"offload": "none"}, optim={"max_refused_updates": 2**62}, rollout={"drafter": None}
     )
     return with_models(config, resume=True)
 

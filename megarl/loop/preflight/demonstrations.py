@@ -46,7 +46,7 @@ def _check_same_rows(config: Config, tokenizer: Any, problems: Problems, demonst
     if held_by(folder) != "sft":
         return
     tokens = recorded_config(folder).learner.micro_batch_tokens
-    before = config.model_copy(update={"learner": config.learner.model_copy(update={key: tokens})})
+    before = config.with_settings(learner={key: tokens})
     if Demonstrations(before, tokenizer, problems).prompts.dropped != demonstrations.prompts.dropped:
         raise UserError(
             f"learner.{key}={config.learner.micro_batch_tokens} fits other demonstrations than the {tokens} that "

@@ -133,4 +133,4 @@ def _check_lengths(config: Config, split: Split, splits: list[Split], lengths_of
 
 
 def _with_limit(config: Config, tokens: int) -> Config:
-    return config.model_copy(update={"data": config.data.model_copy(update={"max_prompt_tokens": tokens})})
+    return config.with_settings(data={"max_prompt_tokens": tokens})

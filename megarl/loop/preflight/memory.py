@@ -119,7 +119,7 @@ def _remedies(config: Config, arch: Architecture, options: _Options, budget_of: 
     for key, values in options.items():
         section, field = key.split(".")
         for value in dict.fromkeys(values):
-            changed = config.model_copy(update={section: getattr(config, section).model_copy(update={field: value})})
+            changed = config.with_settings(**{section: {field: value}})
             with suppress(UserError):
                 arch.check_training(changed)
                 if not any(contradictions(changed)) and refusal_of(changed, budget_of(changed)) is None:

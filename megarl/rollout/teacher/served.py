@@ -127,9 +127,9 @@ def check_teacher(config: Config, tokenizer: Any) -> None:
     assert config.teacher
     key, top_k = f"teacher.url={public(config.teacher.url, 'url')}", config.recipe.kl_top_k or 0
     ids, needed = sorted(tokenizer.get_vocab().values()), max(config.max_sequence_tokens, config.max_teacher_tokens) + 1
-    impatient = config.teacher.model_copy(update={"wait_minutes": CHECK_MINUTES})
+    impatient = config.with_settings(teacher={"wait_minutes": CHECK_MINUTES})
     fix = "check that vLLM serves teacher.model there"
-    with closing(Teacher(config.model_copy(update={"teacher": impatient}))) as teacher:
+    with closing(Teacher(impatient)) as teacher:
         try:
             for part in (ids[first : first + DECODED] for first in range(0, len(ids), DECODED)):
                 found, ours = teacher.ask(part), tokenizer.decode(part)

@@ -165,7 +165,7 @@ def _fetch(config: Config, bucket: Bucket, with_checkpoint: bool) -> None:
         start = next(filter(is_fetched, reversed(steps)), None)
         if start is None:
             raise UserError(f"run.mirror={bucket.url} has no intact checkpoint; restore one, or start another run")
-        only_best = config.model_copy(update={"run": config.run.model_copy(update={"keep_every": 0})})
+        only_best = config.with_settings(run={"keep_every": 0})
         for step in spared_steps(only_best, [step for step in steps if step <= start]):
             is_fetched(step)
         write_whole(folder / LATEST, f"step_{start:06d}\n")
