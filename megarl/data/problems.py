@@ -161,6 +161,11 @@ class Problems(Sequence[Problem]):
         view._hold(os.dup(self._file))
         return view
 
+    def by_source(self) -> dict[str, range]:
+        """Return the indices of each source's problems."""
+        bounds = pairwise([*self.firsts.values(), len(self)])
+        return {source: range(start, stop) for source, (start, stop) in zip(self.firsts, bounds, strict=True)}
+
     def blocks(self) -> Iterator[range]:
         """Yield the indices of all problems, in blocks that are small enough to hold in memory."""
         start = 0

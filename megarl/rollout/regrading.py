@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack
+from itertools import batched
 from typing import Self
 
 from msgspec.structs import replace
@@ -59,8 +60,7 @@ class Regrader:
     def regraded(self, groups: Sequence[StoredGroup], step: int = 0, counts_votes: bool = True) -> list[StoredGroup]:
         """Return a step's or an evaluation's groups with new verdicts. Rewards are told that `step` steps are done."""
         state, graded = TrainerState(step, self._config.run.steps), list[StoredGroup]()
-        for start in range(0, len(groups), GROUPS_AT_ONCE):
-            batch = groups[start : start + GROUPS_AT_ONCE]
+        for batch in batched(groups, GROUPS_AT_ONCE, strict=False):
             prompts = [self._find_prompt(rows[0]) for rows in batch]
             verdicts = [self._submit(rows, prompt, state) for rows, prompt in zip(batch, prompts, strict=True)]
             for rows, prompt, of_group in zip(batch, prompts, verdicts, strict=True):

@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from megarl.models.storage.find_checkpoint import STEP, complete_checkpoints, unless_unreadable
-from megarl.runtime.files import write_whole
+from megarl.runtime.files import total_size, write_whole
 from megarl.runtime.storage.outputs import remove_own
 from megarl.types import Metrics
 
@@ -64,7 +64,7 @@ def spared_for_replay(run: Path, steps: Collection[int]) -> set[int]:
         return set()
     size, checkpoint = 0, checkpoint_of(run, first)
     with unless_unreadable(checkpoint):
-        size = sum(file.stat().st_size for file in checkpoint.rglob("*") if file.is_file())
+        size = total_size(checkpoint)
     return {first} if shutil.disk_usage(run).free > 2 * size else set()
 
 

@@ -2,7 +2,6 @@
 learner.lora.tokens."""
 
 from collections.abc import Mapping
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -103,8 +102,8 @@ def _has_markers(tasks: Mapping[str, Config], problems: Splits, markers: set[str
     """Return whether the prompts are already in the template's form. Raises UserError if only some sources' are."""
     sources: dict[bool, str] = {}
     for split in problems.values():
-        for source, (start, stop) in zip(split.firsts, pairwise([*split.firsts.values(), len(split)]), strict=True):
-            rows = split[start : stop : max((stop - start) // SAMPLED_ROWS, 1)]
+        for source, places in split.by_source().items():
+            rows = split[places.start : places.stop : max(len(places) // SAMPLED_ROWS, 1)]
             texts = [shown_text(tasks[row.task].data, row) for row in rows]
             marked = sum(any(marker in text for marker in markers) for text in texts)
             sources.setdefault(2 * marked > len(texts), source)

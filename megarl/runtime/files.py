@@ -105,6 +105,11 @@ def fingerprint(path: Path) -> str:
     return f"{size} bytes, sampled sha256 {digest.hexdigest()}"
 
 
+def total_size(path: Path) -> int:
+    """Return the bytes of a file, or of all files in a folder; 0 if there is none."""
+    return sum(file.stat().st_size for file in (path, *path.rglob("*")) if file.is_file())
+
+
 @contextmanager
 def locked(folder: Path, key: str, holder: str) -> Iterator[int]:
     """Lock `folder`, which the setting `key` names, for `holder`; yield the lock's file descriptor.

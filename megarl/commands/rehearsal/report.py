@@ -13,6 +13,7 @@ from megarl.commands.rehearsal.meter import PhaseUsage
 from megarl.commands.rehearsal.plan import PHASES, Hardware, PhasePlan
 from megarl.config import Config
 from megarl.planner.disk import MAKE_ROOM, Sizes, disk_bytes, evaluation_count, export_count, most_journaled_steps
+from megarl.runtime.files import total_size
 from megarl.runtime.memory import GIB
 from megarl.runtime.messages.log import ADVICE, warning
 from megarl.types import Metrics
@@ -80,7 +81,7 @@ def projected_bytes(config: Config, folder: Path, journal: int = 0) -> dict[str,
     """Return the most that the config's run holds on disk, by the files of a rehearsal in this folder."""
 
     def largest(*patterns: str) -> int:
-        return sum(max((_size(path) for path in folder.glob(one)), default=0) for one in patterns)
+        return sum(max((total_size(path) for path in folder.glob(one)), default=0) for one in patterns)
 
     samples = largest("samples/step_*", "samples/added_*"), largest("samples/eval_*")
     return disk_bytes(config, Sizes(largest("checkpoints/step_*"), largest("hf", "adapter"), *samples, journal))
@@ -91,7 +92,7 @@ def conclusions(
 ) -> list[str]:
     """`journal_bytes`: of one step."""
     journal = journal_bytes * journal_steps(config, usage, steps, journal_bytes)
-    uses, free = projected_bytes(config, folder, journal), shutil.disk_usage(folder).free + _size(folder)
+    uses, free = projected_bytes(config, folder, journal), shutil.disk_usage(folder).free + total_size(folder)
     minutes = projected_seconds(config, usage, steps) / 60
     duration = f"{minutes / 60:,.1f} hours" if minutes > 120 else f"{minutes:.1f} minutes"
     cache, preemptions = (max(row[f"engines/{name}"] for row in steps) for name in ("kv_cache_max", "preemptions"))
@@ -125,7 +126,3 @@ def unfilled(plan: PhasePlan, step: Plan, update: PhaseUsage, hardware: Hardware
 def _times(steps: int, *periods: int) -> int:
     """Count the steps after which something happens that has these periods (0: never), and happens after the last."""
     return len({steps}.union(*(range(every, steps, every) for every in periods if every)))
-
-
-def _size(path: Path) -> int:
-    return sum(file.stat().st_size for file in (path, *path.rglob("*")) if file.is_file())

@@ -9,7 +9,6 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Set
 from difflib import SequenceMatcher
 from functools import lru_cache
-from itertools import pairwise
 from typing import Any, NamedTuple
 
 from megarl.data.decontamination import Instructions, plain
@@ -139,8 +138,8 @@ def _digits(text: str) -> bytes:
 
 def _instructions_of(problems: Problems) -> dict[str, Instructions]:
     """Return each source's instructions, from evenly spaced rows."""
-    instructions, bounds = {}, pairwise([*problems.firsts.values(), len(problems)])
-    for source, (start, stop) in zip(problems.firsts, bounds, strict=True):
-        rows = range(start, stop, max((stop - start) // _SAMPLED_ROWS, 1))
-        instructions[source] = Instructions(problems[row].text for row in rows)
+    instructions = {}
+    for source, rows in problems.by_source().items():
+        sampled = rows[:: max(len(rows) // _SAMPLED_ROWS, 1)]
+        instructions[source] = Instructions(problems[row].text for row in sampled)
     return instructions

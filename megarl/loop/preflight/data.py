@@ -7,7 +7,6 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from functools import partial, wraps
-from itertools import pairwise
 from typing import Any
 
 from megarl.config import Config
@@ -144,15 +143,15 @@ def _check_held_out(config: Config, problems: Splits) -> None:
         return warn(ADVICE, words, "data.decontaminate")
     dropped = left_out(config.data, train).values()
     lost = Counter(copy.source for copy in dropped)
-    for source, (start, stop) in zip(train.firsts, pairwise([*train.firsts.values(), len(train)]), strict=True):
+    for source, rows in train.by_source().items():
         words = (
-            f"{lost[source]} of the {stop - start} training problems of {source} are copies of evaluation problems, "
+            f"{lost[source]} of the {len(rows)} training problems of {source} are copies of evaluation problems, "
             f"{example}, and would be left out; name other problems in data.eval, split them with megarl prepare-data "
             "--eval-fraction, or train on the copies with data.decontaminate=false"
         )
-        if lost[source] == stop - start:
+        if lost[source] == len(rows):
             raise UserError(words)
-        if lost[source] > max(FEW_SHARE * (stop - start), 1):
+        if lost[source] > max(FEW_SHARE * len(rows), 1):
             harmful(Harmful.EVALUATION_OVERLAP, words, "data.eval")
     train.unusable += [Unusable(copy.source, copy.id, f"a copy of {copy.original.id} of data.eval") for copy in dropped]
     words = f"left {len(dropped)} of {len(train)} problems out of training, as copies of {overlap}, {example}"
@@ -198,11 +197,10 @@ def check_lengths(config: Config, command: str, problems: Splits) -> None:
 
 def _check_dropped(config: Config, tokenizer: Any, problems: Problems, prompts: PromptSet) -> None:
     """Report the training sources that lose more than a few prompts to the token limit."""
-    bounds = pairwise([*problems.firsts.values(), len(problems)])
-    for source, (start, stop) in zip(problems.firsts, bounds, strict=True):
-        if (dropped := prompts.dropped_of.get(source, 0)) > max(FEW_SHARE * (stop - start), 1):
+    for source, rows in problems.by_source().items():
+        if (dropped := prompts.dropped_of.get(source, 0)) > max(FEW_SHARE * len(rows), 1):
             words = (
-                f"{dropped} of the {stop - start} training prompts of {source} have over "
+                f"{dropped} of the {len(rows)} training prompts of {source} have over "
                 f"{config.data.max_prompt_tokens} tokens, and would be dropped; the longest needs "
                 f"data.max_prompt_tokens={longest_prompt(config, tokenizer, problems, sys.maxsize)}; raise that limit"
             )

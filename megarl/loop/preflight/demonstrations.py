@@ -1,7 +1,6 @@
 """The checks of what sft trains on: enough of each source's rows, and their reasoning."""
 
 from collections import Counter
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -21,9 +20,8 @@ def check_demonstrations(config: Config, tokenizer: Any, problems: Problems, spl
     key = "data.train" if split == "train" else "data.validation"
     unusable = Counter(row.source for row in problems.unusable)
     unread = Counter(row.source for row in problems.unusable if row.row not in problems.skipped)
-    bounds = pairwise([*problems.firsts.values(), len(problems)])
-    for source, (start, stop) in zip(problems.firsts, bounds, strict=True):
-        too_long, total = demonstrations.prompts.dropped_of.get(source, 0), stop - start + unread[source]
+    for source, rows in problems.by_source().items():
+        too_long, total = demonstrations.prompts.dropped_of.get(source, 0), len(rows) + unread[source]
         if too_long + unusable[source] <= max(FEW_SHARE * total, 1):
             continue
         if too_long >= unusable[source]:
