@@ -125,7 +125,7 @@ class RolloutConfig(Section):
         300, gt=0, description="kill and restart an engine that has work but generates no token for this long"
     )
     bucket_mib: Runtime[int] = Field(
-        256, ge=1, description="bucket size of a weight sync; each GPU keeps two buffers of this size"
+        256, ge=1, description="bucket size of a weight sync (at most 16 without GPUs); each GPU keeps two such buffers"
     )
     verify_every: Runtime[int] = Field(
         50,

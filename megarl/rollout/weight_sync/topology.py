@@ -14,6 +14,8 @@ from megarl.rollout.weight_sync.inbox import Address
 from megarl.rollout.weight_sync.receiver import Assignment
 from megarl.rollout.weight_sync.transfer import Place, WeightTransferError, WorkerLayout
 
+CPU_ROUND_BYTES = 16 * 2**20  # an inbox holds two rounds for the whole run, and larger ones copy no faster
+
 
 @dataclass(frozen=True)
 class Topology:
@@ -54,7 +56,9 @@ class Topology:
 
     def plan(self, tensors: Shards, dtypes: dict[str, torch.dtype], round_bytes: int) -> ReshardPlan:
         """Plan the transfer of `tensors` from the ranks to the workers, with at most `round_bytes` for each endpoint
-        in a round."""
+        in a round, and at most CPU_ROUND_BYTES if no rank or worker has a GPU."""
+        if not any(place.gpu for place in (*self.endpoint_places, *(worker.place for worker in self.workers))):
+            round_bytes = min(round_bytes, CPU_ROUND_BYTES)
         itemsizes = {name: dtype.itemsize for name, dtype in dtypes.items()}
         engines = [
             [Worker(self.workers[number].shards, itemsizes, self.worker_endpoints[number]) for number in numbers]
