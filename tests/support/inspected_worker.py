@@ -8,6 +8,7 @@ import os
 from pathlib import Path
 
 import torch
+import torch.nn.functional as F
 from vllm.model_executor.layers.linear import LinearBase
 from vllm.model_executor.model_loader import get_model
 
@@ -32,6 +33,11 @@ class Extension(vllm_worker.Extension):
             "staged": sorted(model.staged),
             "untraced": [name for name, route in model._routes.items() if not route.targets],
             "addresses": {name: param.data_ptr() for name, param in model.model.named_parameters()},
+            "packed": [
+                name
+                for name, layer in model.model.named_modules()
+                if vars(layer).get("cpu_linear", F.linear) is not F.linear
+            ],
             "finite": all(param.isfinite().all() for param in model.model.parameters()),
         }
 

@@ -18,7 +18,7 @@ from vllm.model_executor.layers.attention import is_deferred_attention_layer
 from vllm.model_executor.layers.fused_moe.unquantized_fused_moe_method import UnquantizedFusedMoEMethod
 from vllm.model_executor.layers.linear import UnquantizedLinearMethod
 from vllm.model_executor.layers.quantization.base_config import QuantizeMethodBase
-from vllm.model_executor.layers.vocab_parallel_embedding import UnquantizedEmbeddingMethod
+from vllm.model_executor.layers.vocab_parallel_embedding import ParallelLMHead, UnquantizedEmbeddingMethod
 from vllm.model_executor.model_loader.reload import layerwise
 from vllm.model_executor.model_loader.reload.meta import materialize_layer, restore_layer_on_meta
 from vllm.model_executor.model_loader.reload.utils import get_layer_params_buffers
@@ -99,7 +99,12 @@ class EngineModel:
         loader_routes = (route for route in self._routes.values() if not route.targets)
         staged |= {_layer_of(name) for route in loader_routes for name in route.parameters} & layers.keys()
         self.staged = {name: layers[name] for name in staged}
-        self._embeddings = [layer for name, layer in layers.items() if name not in staged and _is_embedding(layer)]
+        embeddings = [layer for name, layer in layers.items() if name not in staged and _is_embedding(layer)]
+        # A model without a ParallelLMHead computes its logits with the input embedding.
+        self._output_layers = [layer for layer in embeddings if isinstance(layer, ParallelLMHead)] or embeddings
+        for layer in embeddings:
+            if self.device.type == "cpu" and layer not in self._output_layers:
+                patch(layer, "VocabParallelEmbedding.cpu_linear", F.linear)  # frees a packed copy that nothing uses
         self._staged_layers_of = {
             name: sorted({_layer_of(parameter) for parameter in route.parameters} & staged)
             for name, route in self._routes.items()
@@ -201,8 +206,8 @@ class EngineModel:
         """Recompute what vLLM derives from weights that were written in place, such as packed embeddings and MLA's
         absorbed projections. Also zero Qwen3-VL's DeepStack buffers."""
         with self.clock.during("repack"):
-            for embedding in self._embeddings:  # on a CPU this packs a copy for the output layer's GEMM
-                embedding.quant_method.process_weights_after_loading(embedding)
+            for layer in self._output_layers:  # on a CPU this packs a copy for the GEMM
+                layer.quant_method.process_weights_after_loading(layer)
         for features in deepstack_buffers(self.model):
             features.zero_()
         derive_from_weights(self.model, self._dtype)
@@ -356,7 +361,7 @@ def _is_embedding(layer: Any) -> bool:
 
 def _keeps_layout(layer: Any, device: torch.device) -> bool:
     """Return whether vLLM's processing after loading leaves this layer's weights as they are, according to vLLM's
-    source. Of these layers, only an embedding may also keep a packed copy, so it is processed again after a sync."""
+    source. Of these layers, only an output layer also keeps a packed copy, so it is processed again after a sync."""
     method = layer.quant_method
     if _is_embedding(layer):
         return True

@@ -391,6 +391,9 @@ TARGETS = {
         "self, y, x, lora_a_stacked, lora_b_stacked, scale, output_slices, *, buffer, **",
         (("lora.layers.base_linear:BaseLinearLayerWithLoRA._apply_lora_to_output", "add_lora_linear("),),
     ),
+    "VocabParallelEmbedding.cpu_linear": vllm(
+        "model_executor.layers.utils", uses=(("cpu_unquantized_gemm", "layer.cpu_linear(x, weight, bias"),)
+    ),
     "UnquantizedFusedMoEMethod.moe_kernel": vllm(
         "model_executor.layers.fused_moe.unquantized_fused_moe_method",
         uses=(("UnquantizedFusedMoEMethod._setup_kernel", "self.moe_kernel is not None"),),
