@@ -18,7 +18,7 @@ import sys
 import tempfile
 from collections import defaultdict
 from contextlib import ExitStack, closing
-from dataclasses import asdict, astuple
+from dataclasses import asdict, astuple, replace
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -102,6 +102,9 @@ def main() -> None:
         "--precisions", type=lambda text: text.split(","), default=["fp32"], help="fp32,bf16; auto: what the CPU has"
     )
     parser.add_argument("--block", type=int, help="steps per block; default: the workload's")
+    parser.add_argument(
+        "--generation", choices=Workload.generations, help="TRL's way to generate; default: the fastest in a pilot"
+    )
     parser.add_argument("--earlier", metavar="REVISION", help="the third run is megarl at this git revision instead")
     parser.add_argument("--out", type=Path, help="write the numbers as JSON")
     parser.add_argument("--add", action="store_true", help="keep the other workloads that --out has")
@@ -122,13 +125,14 @@ def main() -> None:
     if options.out:
         options.out.parent.mkdir(parents=True, exist_ok=True)
     load = os.getloadavg()[0]
-    about = {"processor": processor(), "load_before": load, "versions": package_versions()}
+    about = {"processor": processor(), "load_before": load}
     document: Result = {"machine": about, "workloads": {}}
     if options.add and options.out and options.out.exists():
         document["workloads"] = json.loads(options.out.read_text())["workloads"]
     for precision, name in product(precisions, options.workloads):
+        work = replace(WORKLOADS[name], generations=(options.generation,)) if options.generation else WORKLOADS[name]
         with tempfile.TemporaryDirectory() as folder:
-            result = compare(WORKLOADS[name], Path(folder), options, precision)
+            result = compare(work, Path(folder), options, precision)
         document["workloads"][name + ", bf16" * (precision == "bf16")] = result
         if options.out:
             options.out.write_text(json.dumps(document, indent=2) + "\n")
@@ -167,6 +171,7 @@ def compare(work: Workload, folder: Path, options: argparse.Namespace, precision
             run.write_samples(blocks[name][-1][-1])
     result = {
         "workload": asdict(work) | {"model": Path(work.model).name},
+        "versions": {"python": platform.python_version(), **package_versions()},
         "trl": summarise_theirs(blocks["trl"], theirs.peak.mib) | {"setting": setting, "pilot": pilot},
         **{name: summarise_ours(blocks[name], ours[name].peak.mib, folder / name, work.processes) for name in ours},
     }

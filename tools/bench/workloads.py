@@ -42,7 +42,7 @@ class Workload:
 CACHING = ("vllm",)  # the others lose with short prompts already, and have no prefix cache
 WORKLOADS = {
     "quickstart": Workload(str(BUILT_IN_MODEL), "{}", 64, 24, 10, 3, (512, 128), 2, 16384),
-    "135m": Workload(SMOL_LM, STEP_BY_STEP, 4, 64, 1, 1, (32, 8), 1, 1280),
+    "135m": Workload(SMOL_LM, STEP_BY_STEP, 4, 64, 1, 1, (8,), 1, 656),  # TRL's 8 samples are 656 tokens
     "long_prompts": Workload(SMOL_LM, STEP_BY_STEP, 4, 64, 1, 1, (4, 2), 1, 1024, 448, notes=22, generations=CACHING),
     "episodes": Workload(SMOL_LM, STEP_BY_STEP, 4, 16, 1, 1, (8, 4), 1, 1024, 192, turns=3, generations=CACHING),
 }
