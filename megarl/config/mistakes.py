@@ -125,6 +125,7 @@ def _describe(model: type[BaseModel], prefix: tuple[str, ...], error: Any) -> st
         message = str(error["ctx"]["error"])
         return message if isinstance(error["ctx"]["error"], UserError) else f"{key}={given!r}: {message}"
     if kind == "model_type":
-        return f"{key}={given!r}: should be a section of keys"
+        hint = "; replace the no-break space (\\xa0) with a space" if ":\xa0" in str(given) else ""
+        return f"{key}={given!r}: should be a section of keys{hint}"
     message = error["msg"].replace("Input should be", "should be").replace("a valid ", "").replace("valid ", "")
     return f"{key}={given!r}: {message}{ADVICE.get(kind, '')}"

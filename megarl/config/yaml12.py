@@ -34,15 +34,16 @@ _HIDE = str.maketrans(TEXT_BREAKS)
 _SHOW = str.maketrans({hidden: shown for shown, hidden in TEXT_BREAKS.items()})
 _COMMENT = re.compile(r"[ \t]*#.*")
 _COLON_AND_COMMENT = re.compile(r"[ \t]*:[ \t]*#")
+_NO_BREAK_SPACE = re.compile(r"^[ -]*[\w.-]*:?\xa0", re.MULTILINE)  # in an indent, or after a key
 OnComment = Callable[[Any, int, str], None]  # called with a key, its line, and the comment after its unquoted text
 
 
 class InvalidYAML(YAMLError):
-    """A text is not YAML 1.2, or exceeds a limit. `problem_mark.line` counts from 0."""
+    """A text is not YAML 1.2, or exceeds a limit. `problem_mark.line` counts from 0; `hint` is a likely fix."""
 
-    def __init__(self, problem: str, mark: Any = None, is_syntax: bool = False) -> None:
+    def __init__(self, problem: str, mark: Any = None, hint: str = "") -> None:
         super().__init__(problem)
-        self.problem, self.problem_mark, self.is_syntax = problem, mark, is_syntax
+        self.problem, self.problem_mark, self.hint = problem, mark, hint
 
 
 def load(text: str, on_comment: OnComment | None = None) -> Any:
@@ -60,7 +61,7 @@ def load(text: str, on_comment: OnComment | None = None) -> Any:
     except (RuamelError, ValueError, LookupError, TypeError, OverflowError, AssertionError) as error:
         mark = getattr(error, "problem_mark", None)
         problem = str(getattr(error, "problem", None) or error).partition("\n")[0]
-        raise InvalidYAML(f"{problem:.200}", mark, is_syntax=mark is not None) from None
+        raise InvalidYAML(f"{problem:.200}", mark, _hint(text, mark) if mark else "") from None
     _check_comments(root, text, on_comment)
     return value
 
@@ -84,8 +85,20 @@ def is_text(text: str) -> bool:
     return True
 
 
+def _hint(text: str, mark: Any) -> str:
+    """Return the likely fix for a syntax error. Tabs and no-break spaces look like spaces in an editor."""
+    if text.startswith("\t", mark.index):
+        return "replace the tab with spaces"
+    if spaces := [*_NO_BREAK_SPACE.finditer(text, 0, mark.index)]:
+        line = text.count("\n", 0, spaces[-1].start()) + 1
+        return f"replace the no-break space in line {line} with a space"
+    return "a text with {, [, # or ': ' needs quotes"
+
+
 class _Resolver(VersionedResolver):
     """The core schema. ruamel.yaml's own keeps types of YAML 1.1: 2024-01-01 is a date, and 1_000 a number."""
+
+    processing_version = (1, 2)  # also after %YAML 1.1, under which 010 would be 8
 
     def resolve(self, kind: Any, value: Any, implicit: Any) -> Any:
         if kind is not ScalarNode:

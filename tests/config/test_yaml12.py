@@ -70,6 +70,27 @@ def test_a_text_that_a_comment_has_eaten_is_refused(text):
         yaml12.load(fine)
 
 
+@pytest.mark.parametrize(
+    ("text", "hint"),
+    [
+        ("run:\n\tsteps: 3", "replace the tab with spaces"),
+        ("run:\n  steps:\xa03\n\n  seed: 1", "replace the no-break space in line 2 with a space"),
+        ("run:\n  seed: 1\n  steps:\xa03", "replace the no-break space in line 3 with a space"),
+        ("run:\n  steps:\xa03", "replace the no-break space (\\xa0) with a space"),
+        ("data:\n  system_prompt: Note\xa0: be brief", "needs quotes"),
+    ],
+)
+def test_a_mistake_that_an_editor_hides_is_named(tmp_path, text, hint):
+    (tmp_path / "c.yaml").write_text(text)
+    with pytest.raises(UserError) as caught:
+        load_config(tmp_path / "c.yaml")
+    assert hint in str(caught.value)
+
+
+def test_a_directive_does_not_bring_back_yaml_1_1():
+    assert yaml12.load("%YAML 1.1\n---\na: no\nb: 010") == {"a": "no", "b": 10}
+
+
 def test_line_breaks_of_yaml_1_1_are_text():
     assert yaml12.load("a: 'x\u2028y\x85z'\nb: x\u2029 y") == {"a": "x\u2028y\x85z", "b": "x\u2029 y"}
 
