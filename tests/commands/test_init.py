@@ -100,6 +100,12 @@ def test_prompts_with_their_own_instruction_get_no_second_one(qwen2, tmp_path, p
     assert said.partition("\n")[2].partition(" the math reward reads")[0] == notice
 
 
+def test_the_columns_are_found_in_an_object_that_holds_the_rows(qwen2, tmp_path):
+    (data := tmp_path / "rows.json").write_text(json.dumps({"version": 2, "data": [{"problem": "1+1", "answer": "2"}]}))
+    write_config(str(qwen2), str(data), tmp_path / "c.yaml", gpus=0)
+    assert [problem.text for problem in load_problems(load_config(tmp_path / "c.yaml").data, "train")] == ["1+1"]
+
+
 def test_a_known_set_is_not_looked_into(qwen2, tmp_path):
     assert "its columns are known" in write_config(str(qwen2), "gsm8k", tmp_path / "mine.yaml")
     assert load_config(tmp_path / "mine.yaml", []).data.train == "gsm8k"

@@ -49,7 +49,8 @@ def rows_of(file: DataFile, expected: Collection[str] = ()) -> Iterator[tuple[in
         return delimited_rows(file, expected)
     spans_lines = start.startswith("[") or re.match(r"\{[ \t]*[\r\n]", start) or re.match(r"[^\r\n]*\}\r\{", start)
     rows = json_values(file) if named == "json" or spans_lines else json_lines(file)
-    return rows if start.startswith("[") or named == "jsonl" else _unwrapped(rows, expected)
+    is_jsonl = named == "jsonl" and not spans_lines  # its only line is a row, whatever lists that has
+    return rows if is_jsonl or start.startswith("[") else _unwrapped(rows, expected)
 
 
 def _unwrapped(rows: Iterator[tuple[int, Row]], expected: Collection[str]) -> Iterator[tuple[int, Row]]:

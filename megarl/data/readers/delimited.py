@@ -6,7 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import suppress
-from itertools import islice, zip_longest
+from itertools import chain, islice, zip_longest
 from typing import NamedTuple
 
 from megarl.data.columns import Row, TextRow, folded
@@ -38,6 +38,9 @@ def delimited_rows(file: DataFile, expected: Collection[str]) -> Iterator[tuple[
     names = _names(file, header)
     numeric = _numeric_columns(file, header, names)
     for number, cells in _records(file, header):
+        if isinstance(cells, limits.TooLarge):
+            yield number, limits.SkippedRow(cells)
+            continue
         if len(cells) > len(names) and any(cell.strip() for cell in cells[len(names) :]):
             raise UserError(
                 f"{file.path}:{number} has {len(cells)} cells, but the header has {len(names)}; put a cell that "
@@ -88,29 +91,41 @@ def _names(file: DataFile, header: _Header) -> list[str]:
     return names
 
 
-def _records(file: DataFile, header: _Header) -> Iterator[tuple[int, list[str]]]:
-    """Yield (first line, cells) of the records below the header, without blank ones and repeated headers."""
-    first = size = delimiters = 0  # of the record that is being read
+def _records(file: DataFile, header: _Header) -> Iterator[tuple[int, list[str] | limits.TooLarge]]:
+    """Yield (first line, cells) of the records below the header, without blank ones and repeated headers.
 
-    def lines() -> Iterator[str]:
-        nonlocal first, size, delimiters
-        for number, line in file.lines(newline=""):
-            if number <= header.line:
-                continue
-            first, size, delimiters = first or number, size + len(line), delimiters + line.count(header.delimiter)
-            if size > limits.MAX_SIZE:
-                raise limits.too_large(f"{file.path}:{first}")
-            if delimiters > limits.MAX_VALUES:
-                raise limits.too_many_values(f"{file.path}:{first}")
-            yield line.removeprefix("\ufeff") if number == first else line
-
+    A record over the limits has its error in place of the cells.
+    """
     header_line = io.StringIO(file.start_text, newline="").readlines()[header.line - 1]
     is_spaced = f"{header.delimiter} " in header_line  # question, answer
+    safe_size = min(limits.MAX_SIZE, limits.MAX_VALUES)  # a record with fewer characters is within both limits
+    first = size = 0  # of the record that is being read
+    excess: limits.TooLarge | None = None
+
+    def lines() -> Iterator[str]:
+        nonlocal first, size, excess
+        pieces = _pieces(file, safe_size)
+        for number, line in pieces:
+            if number <= header.line:
+                continue
+            first, size = first or number, size + len(line)
+            if number == first:
+                line = line.removeprefix("\ufeff")
+            if size >= safe_size:
+                quote = '"' * (number > first)  # only a quoted cell continues on another line
+                rest = chain([quote + line], (piece for _, piece in pieces))
+                try:
+                    where, held = f"{file.path}:{first}", size - len(line) - len(quote)
+                    line = _rest_of_record(where, rest, held, header.delimiter, is_spaced).removeprefix(quote)
+                except limits.TooLarge as error:
+                    line, excess = f"{quote}\n", error.with_traceback(None)  # this line ends the record
+            yield line
+
     try:
         for cells in csv.reader(lines(), delimiter=header.delimiter, skipinitialspace=is_spaced, strict=True):
-            if cells != header.cells and not _is_blank(cells):
-                yield first, cells
-            first = size = delimiters = 0
+            if excess or cells != header.cells and not _is_blank(cells):
+                yield first, excess or cells
+            first, size, excess = 0, 0, None
     except csv.Error as error:
         raise UserError(
             f"{file.path}:{first} has a quote that isn't closed at the end of its cell ({error}); put the whole cell "
@@ -118,11 +133,56 @@ def _records(file: DataFile, header: _Header) -> Iterator[tuple[int, list[str]]]
         ) from None
 
 
+def _pieces(file: DataFile, size: int) -> Iterator[tuple[int, str]]:
+    """Yield the lines with their numbers; a line of more than `size` characters comes in several pieces."""
+    number, last = 0, "\n"
+    with file.text(newline="") as text:
+        while piece := text.readline(size):
+            if last == "\n" or last == "\r" and piece != "\n":
+                number += 1
+            last = piece[-1]
+            file.check_decoded(number, piece)
+            yield number, piece
+
+
+def _rest_of_record(where: str, pieces: Iterator[str], size: int, delimiter: str, is_spaced: bool) -> str:
+    """Return the text of a large record, from the start of a cell, after `size` characters of it have been read.
+
+    The csv module can't pass over a record. This raises TooLarge behind one that exceeds a limit, or csv.Error.
+    """
+    cell_start = re.escape(delimiter) + " *" * is_spaced
+    quoted = re.compile(rf'{cell_start}"(?:[^"]++|"")*+("?)')
+    text_after_quote = re.compile(rf'{cell_start}""[^{delimiter}\r\n]')
+    kept, values, last_cell = io.StringIO(newline=""), 1, ""
+    for piece in pieces:
+        size += len(piece)
+        if size <= limits.MAX_SIZE:
+            kept.write(piece)
+        if last_cell == '"' and '"' not in piece:
+            continue
+        outline = quoted.sub(rf'{delimiter}"\1', delimiter + last_cell + piece)  # quoted cells become "", or " if open
+        if text_after_quote.search(outline):
+            raise csv.Error(f"{delimiter!r} expected after '\"'")
+        values += outline.count(delimiter) - 1
+        last_cell = outline.rpartition(delimiter)[2].lstrip(" " * is_spaced)[:2]
+        if outline.endswith(("\r", "\n")):
+            break
+    if last_cell == '"':
+        raise csv.Error("unexpected end of data")
+    if size > limits.MAX_SIZE:
+        raise limits.too_large(where)
+    if values > limits.MAX_VALUES:
+        raise limits.too_many_values(where)
+    return kept.getvalue()
+
+
 def _numeric_columns(file: DataFile, header: _Header, names: list[str]) -> tuple[str, ...]:
     """Return the columns whose cells are all plain numbers or empty. This reads the file until none is left."""
     left, filled = set(range(len(names))), set[int]()
     with suppress(UserError):  # reported when that row's turn comes
         for _, cells in _records(file, header):
+            if isinstance(cells, limits.TooLarge):
+                continue
             given = [i for i in left if i < len(cells) and cells[i]]
             filled.update(given)
             left.difference_update([i for i in given if not NUMBER.fullmatch(cells[i])])

@@ -1,10 +1,15 @@
-"""Rows in JSON: one object per line, or an array or sequence of objects, which is parsed one object at a time."""
+"""Rows in JSON: one object per line, or an array or sequence of objects, which is parsed one object at a time.
+
+The json module parses each row. ijson can't stream the arrays: it refuses NaN, turns an unpaired surrogate into other
+text, and takes quadratic time for a long string.
+"""
 
 import json
 import re
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from typing import IO, Any
 
 from megarl.data.columns import LongFloat, Row
@@ -43,26 +48,32 @@ _DECODER = json.JSONDecoder(object_pairs_hook=_object, parse_float=_float)
 
 
 def json_lines(file: DataFile) -> Iterator[tuple[int, Row]]:
-    for number, line in file.lines(newline="\n", skips=True):
-        if not line:
-            yield number, limits.SkippedRow(limits.too_large(f"{file.path}:{number}"))
-            continue
-        if line.isspace():
-            continue
-        start = _after_space(line, line[0] == "\ufeff")  # files that were joined may each have a byte order mark
-        try:
-            row, end = _parse(file, number, line, start)
-            if (end := _after_space(line, end)) < len(line):
-                raise json.JSONDecodeError("Extra data", line, end)
-        except limits.TooLarge as error:
-            row = limits.SkippedRow(error)
-        except json.JSONDecodeError as error:
-            fix = "" if line[start] == "{" or number > 1 else ", or a file name that ends in .csv or .tsv"
-            if "escape" in error.msg:
-                fix = ", with every backslash of a text doubled"
-            what = f"is not JSON ({error.msg.removesuffix(' at')} at column {error.pos + 1})"
-            raise UserError(f"{file.path}:{number} {what}; expected one JSON object per line{fix}") from None
-        yield number, row
+    with file.text(newline="\n") as text:
+        for number, line in enumerate(iter(partial(text.readline, limits.MAX_SIZE + 1), ""), 1):
+            if len(line) > limits.MAX_SIZE:
+                while line and not line.endswith("\n"):
+                    line = text.readline(CHUNK)
+                yield number, limits.SkippedRow(limits.too_large(f"{file.path}:{number}"))
+            elif not line.isspace():
+                yield number, _row_of_line(file, number, line)
+
+
+def _row_of_line(file: DataFile, number: int, line: str) -> Row:
+    file.check_decoded(number, line)
+    start = _after_space(line, line[0] == "\ufeff")  # files that were joined may each have a byte order mark
+    try:
+        row, end = _parse(file, number, line, start)
+        if (end := _after_space(line, end)) < len(line):
+            raise json.JSONDecodeError("Extra data", line, end)
+    except limits.TooLarge as error:
+        return limits.SkippedRow(error)
+    except json.JSONDecodeError as error:
+        fix = "" if line.startswith("{", start) or number > 1 else ", or a file name that ends in .csv or .tsv"
+        if "escape" in error.msg:
+            fix = ", with every backslash of a text doubled"
+        what = f"is not JSON ({error.msg.removesuffix(' at')} at column {error.pos + 1})"
+        raise UserError(f"{file.path}:{number} {what}; expected one JSON object per line{fix}") from None
+    return row
 
 
 def json_values(file: DataFile) -> Iterator[tuple[int, Row]]:
@@ -76,8 +87,8 @@ def json_values(file: DataFile) -> Iterator[tuple[int, Row]]:
             try:
                 row = buffer.row(number)
             except limits.TooLarge as error:
-                if not (in_array and buffer.skip_row()):  # a lone object may be a wrapper of all rows
-                    raise
+                if not buffer.skip_row() or number == 1 and not buffer.next_character():
+                    raise  # a lone object may be a wrapper of all rows
                 row = limits.SkippedRow(error)
             yield number, row
         if in_array and not buffer.take("]"):

@@ -1,32 +1,20 @@
 """Open a data file: decompress it, and decode its text."""
 
-import bz2
-import gzip
 import io
 import json
-import lzma
 import re
-import zlib
 from collections.abc import Iterator
+from compression import bz2, gzip, lzma, zlib, zstd
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any
 
-from megarl.data.readers import limits
 from megarl.types import UserError
 
 START = 1 << 16  # bytes from which format, encoding and header are recognised
-
-
-def _unzstd(raw: IO[bytes]) -> Any:
-    import pyarrow
-
-    return pyarrow.CompressedInputStream(raw, "zstd")
-
-
 DECOMPRESSORS: dict[bytes, Any] = {  # pattern of the first bytes -> function that opens the file
     rb"\x1f\x8b": gzip.open,
-    rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18": _unzstd,
+    rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18": zstd.open,
     rb"BZh\d(1AY&SY|\x17rE8P)": bz2.open,
     rb"\xfd7zXZ\0": lzma.open,
 }
@@ -64,7 +52,7 @@ class DataFile:
                 self.is_compressed = opener is not None
                 with io.BufferedReader(opener(raw), START) if opener else raw as stream:
                     yield stream
-        except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
+        except (OSError, EOFError, zlib.error, lzma.LZMAError, zstd.ZstdError) as error:
             if reason := getattr(error, "strerror", None):
                 raise UserError(f"{self.path} can't be read: {reason}") from None
             raise UserError(f"{self.path} is damaged or truncated ({error}); copy or download it again") from None
@@ -78,21 +66,6 @@ class DataFile:
                 yield text
             except UnicodeDecodeError:
                 raise UserError(f"{self.path} is not {self.encoding.upper()} text; save the file as UTF-8") from None
-
-    def lines(self, newline: str, skips: bool = False) -> Iterator[tuple[int, str]]:
-        """Yield (number, line). A line over the size limit raises UserError, or with `skips` is yielded as ""."""
-        number = 0
-        with self.text(newline) as text:
-            while line := text.readline(limits.MAX_SIZE + 1):
-                number += 1
-                if len(line) > limits.MAX_SIZE:
-                    if not skips:
-                        raise limits.too_large(f"{self.path}:{number}")
-                    while line and not line.endswith("\n"):
-                        line = text.readline(START)
-                    line = ""
-                self.check_decoded(number, line)
-                yield number, line
 
     def check_decoded(self, number: int, text: str) -> None:
         if not text.isascii():
