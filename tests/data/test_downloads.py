@@ -36,6 +36,7 @@ def test_a_file_is_downloaded_again_only_if_it_has_changed_and_resumes_in_an_out
     url = "memory://team/set/a.jsonl"
     before = read(url)
     assert read(url) == before and capsys.readouterr().err.count("downloading") == 1
+    bucket.rm("/team/set/a.jsonl")  # an object store replaces the object; this one would keep its time
     bucket.pipe_file("/team/set/a.jsonl", b'{"question": "c"}\n')
     after = read(url)
     assert after[0] == {"a.jsonl:1": "c"} and after[1] != before[1] and after[1].keys() == before[1].keys()
