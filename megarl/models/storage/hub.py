@@ -131,7 +131,7 @@ def ask(repo: str, commit: str, kind: Kind) -> None:
 
     files = HfApi().list_repo_files(repo, repo_type=kind, revision=commit)
     for file in [file for file in files if file != "README.md"][-1:]:  # a gated repository serves its README to all
-        get_hf_file_metadata(hf_hub_url(repo, file, repo_type=kind, revision=commit))
+        get_hf_file_metadata(hf_hub_url(repo, file, repo_type=kind, revision=commit), timeout=PATIENCE)
 
 
 def hub_answer(error: BaseException, name: str, kind: Kind) -> str | None:
