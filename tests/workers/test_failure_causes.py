@@ -35,7 +35,8 @@ READS_TEXT = {
     "error_number": "torch and safetensors: the system's error, by number",
     "_message": "megarl's, but only to punctuate it",
     "_trl": "Python: a string was indexed as a message",
-    "json_lines": "json: a bad escape",
+    "_row_of_line": "json: a bad escape",
+    "is_timeout": "the sandbox: a constant of the same file",
     "row": "json: the text ends within a string",
     "reason_of": "agent libraries: the first line only announces the cause",
     "check_reference": "megarl's, but only to avoid naming a key twice",
@@ -73,7 +74,11 @@ def decisions(function):
     for node in nodes:
         if isinstance(node, ast.Assign | ast.NamedExpr) and is_text(node.value):
             target = node.targets[0] if isinstance(node, ast.Assign) else node.target
-            texts |= {name.id for name in ast.walk(target) if isinstance(name, ast.Name)}
+            texts |= {
+                name.id
+                for name in ast.walk(target)
+                if isinstance(getattr(name, "ctx", None), ast.Store) and isinstance(name, ast.Name)
+            }
     for node in nodes:
         match node:
             case ast.Compare(left, [ast.In() | ast.NotIn() | ast.Eq() | ast.NotEq()], [right]):

@@ -39,6 +39,7 @@ class Failure(NamedTuple):
 
     reason: str
     test: str = ""  # its line of code, or its input, expected output and the program's output; empty: unknown
+    is_timeout: bool = False
 
 
 def limits(given: Limits, settings: Settings) -> Limits:
@@ -103,8 +104,8 @@ def _failed_assert(sandbox: Sandbox, job: dict[str, Any], tests: Asserts) -> Fai
         return None
     lines = tests.code.split("\n")
     if not 0 < run.test_line <= len(lines):
-        return Failure(run.failure)
-    return Failure(run.failure, f"Test: {_shown(lines[run.test_line - 1])}")
+        return Failure(run.failure, is_timeout=run.is_timeout)
+    return Failure(run.failure, f"Test: {_shown(lines[run.test_line - 1])}", run.is_timeout)
 
 
 def _failed_case(sandbox: Sandbox, job: dict[str, Any], tests: Exchanges | Calls, tolerance: float) -> Failure | None:
@@ -130,7 +131,7 @@ def _case_failures(
                 continue
             shown = {"Input": given, "Expected": expected if is_script else expected[0], "Output": run.output}
             lines = (f"{name}: {_shown(value)}" for name, value in shown.items())
-            yield Failure(run.failure or "wrong output", "\n".join(lines))
+            yield Failure(run.failure or "wrong output", "\n".join(lines), run.is_timeout)
 
 
 def _shown(value: Any) -> str:
@@ -149,7 +150,7 @@ def _passed_share(sandbox: Sandbox, program: str, tests: Tests, tolerance: float
     with reading(), closing(failures):
         for failure in failures:
             passed += failure is None
-            timeouts += failure is not None and failure.reason == "time limit"
+            timeouts += failure is not None and failure.is_timeout
             if timeouts == _MOST_TIMEOUTS:
                 break
     return min(passed, count - 1) / count if count else 0.0

@@ -54,6 +54,7 @@ VARIABLES |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "MALLOC_ARENA
 WALL_TIMES = 3  # a program that sleeps gets this many times its CPU time
 START_SECONDS = 30.0
 LOOK_SECONDS = 0.1
+TIME_LIMIT = "time limit"  # the failure of a program that has used up its time
 OPEN_FILES = 64
 MIB = 1 << 20
 MARSHAL = 4  # the format that every Python from 3.4 on reads
@@ -98,6 +99,10 @@ class Run:
     output: str
     failure: str | None  # None: it has ended well and, if there are asserts, passed them
     test_line: int = 0  # the line of the asserts that has failed, from 1; 0: unknown
+
+    @property
+    def is_timeout(self) -> bool:
+        return self.failure == TIME_LIMIT
 
 
 class Sandbox:
@@ -216,9 +221,7 @@ class Sandbox:
                 harness.is_idle = True
                 code, harness.cpu, harness.is_clean = struct.unpack("id?", reply)
                 if code:
-                    failure = (
-                        "time limit" if code == 128 + signal.SIGXCPU else _last_line(errors) or f"exit code {code}"
-                    )
+                    failure = TIME_LIMIT if code == 128 + signal.SIGXCPU else _last_line(errors) or f"exit code {code}"
             else:
                 harness.close()
                 failure = failure or "it has crashed the interpreter"
@@ -249,7 +252,7 @@ class Sandbox:
                 return "memory limit"
             of_test = max(cpu - cpu_before, (wall - wall_before) / WALL_TIMES)
             if of_test > self._seconds or max(cpu, wall / WALL_TIMES) > seconds:
-                return "time limit"
+                return TIME_LIMIT
         return None
 
 
