@@ -6,7 +6,6 @@ added is refused until someone has reviewed it, and a run warns if that field, o
 """
 
 import dataclasses
-import difflib
 import enum
 import json
 from fnmatch import fnmatchcase
@@ -24,6 +23,7 @@ from megarl.config import LearnerConfig
 from megarl.learner.megatron_releases import validated
 from megarl.runtime.libraries.versions import described, installation
 from megarl.runtime.messages.log import ADVICE
+from megarl.runtime.messages.spelling import nearest
 from megarl.runtime.messages.terminal import warn
 from megarl.types import UserError
 
@@ -137,8 +137,8 @@ def _fields(learner: LearnerConfig, key: str) -> dict[str, Any]:
     types = {field.name: hints[field.name] for field in dataclasses.fields(config) if field.init}
     for name in given:
         if name not in types:
-            nearest = difflib.get_close_matches(name, types, n=1, cutoff=0)[0]
-            raise UserError(f"learner.{key}: {config.__name__} has no field {name!r}; did you mean {nearest}?")
+            meant = nearest(name, types, similarity=0)
+            raise UserError(f"learner.{key}: {config.__name__} has no field {name!r}; did you mean {meant}?")
         for reason, patterns in OWNED[key].items():
             if any(fnmatchcase(name, pattern) for pattern in patterns.split()):
                 raise UserError(f"learner.{key}.{name} is set by megarl: {reason}")

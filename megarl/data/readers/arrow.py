@@ -11,6 +11,7 @@ import numpy as np
 from megarl.data.columns import ArrowRow, Row
 from megarl.data.readers import limits
 from megarl.data.readers.streams import DataFile
+from megarl.runtime.messages.error_text import first_line
 from megarl.runtime.messages.terminal import shortened
 from megarl.types import UserError
 
@@ -88,7 +89,7 @@ def _rows(file: DataFile, kind: str, batches: Iterable[Any]) -> Iterator[tuple[i
     except UserError:
         raise
     except (pyarrow.ArrowException, OSError, ValueError, OverflowError, RecursionError) as error:
-        reason = shortened((str(error).splitlines() or [type(error).__name__])[0], 200)
+        reason = shortened(first_line(error), 200)
         raise UserError(f"{file.path} is not a readable {kind} file: {reason} (after row {number})") from None
 
 

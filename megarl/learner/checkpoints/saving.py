@@ -21,6 +21,7 @@ from torch.distributed.checkpoint.storage import WriteResult
 from megarl.config.checkpoint_format import GATHERED, Format
 from megarl.learner.checkpoints.shard_writer import DeferredSave, Read
 from megarl.runtime.files import NotWritten, refusal
+from megarl.runtime.messages.error_text import first_line
 from megarl.runtime.phases import LOOK_SECONDS, report_progress
 from megarl.runtime.storage.io_errors import with_retries
 from megarl.runtime.storage.io_progress import footprint
@@ -152,7 +153,7 @@ def first_cause(error: BaseException) -> str:
     causes = [cause for cause, _ in error.failures.values()] if isinstance(error, CheckpointException) else [error]
     if not causes:  # only rank 0 learns them
         return "a rank has failed"
-    return shorten((str(causes[0]).splitlines() or [type(causes[0]).__name__])[0], CAUSE_LENGTH)
+    return shorten(first_line(causes[0]), CAUSE_LENGTH)
 
 
 @contextmanager

@@ -25,6 +25,7 @@ from megarl.ops.linear import linear_logprob
 from megarl.ops.linear_loss import linear_loss
 from megarl.ops.rules import Rule
 from megarl.runtime.libraries.patches import patched
+from megarl.runtime.messages.error_text import typed_line
 
 Errors = list[tuple[str, float]]  # the name of an output or a gradient, and the largest error of any token
 
@@ -51,8 +52,7 @@ def fault_of(compare: Callable[[], Errors], tolerance: float = TOLERANCE) -> str
     except torch.OutOfMemoryError:
         raise
     except Exception as error:
-        first_line = str(error).strip().partition("\n")[0][:200]
-        return f"it raises {type(error).__name__}: {first_line}"
+        return f"it raises {typed_line(error):.200}"
     for name, size in errors:
         if not size <= tolerance:
             return f"its {name} differs from torch's in fp32 by {size:.0%}"

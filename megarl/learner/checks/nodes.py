@@ -46,7 +46,7 @@ def with_counted_epochs(config: Config, mesh: Mesh) -> Config:
     run, counted = config.run, mesh.broadcast(config.run.model_dump(include=_COUNTED))
     if not (run.epochs or run.every_epoch):
         return config
-    return config.model_copy(update={"run": run.model_copy(update=counted)})
+    return config.with_settings(run=counted)
 
 
 def _checkpoint_store(config: Config, mesh: Mesh) -> CheckpointStore:

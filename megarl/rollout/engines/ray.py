@@ -23,7 +23,9 @@ from megarl.planner.gpus import gpu_named
 from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.options import check_engine_options
 from megarl.runtime.libraries.versions import package_versions
+from megarl.runtime.messages.error_text import first_line
 from megarl.runtime.messages.log import ADVICE, warning
+from megarl.runtime.messages.secrets import redacted
 from megarl.runtime.processes import python_path
 from megarl.types import UserError
 from megarl.workers.connection import Invitation
@@ -62,7 +64,7 @@ class RayNodes(Nodes):
             connect()
         except (OSError, RuntimeError, ValueError) as error:
             raise UserError(
-                f"rollout.placement=ray finds no Ray cluster ({str(error).splitlines()[0]}); start one with "
+                f"rollout.placement=ray finds no Ray cluster ({first_line(error)}); start one with "
                 "'ray start', name it by RAY_ADDRESS where it isn't this machine's, and have this machine join it: ray "
                 "start --address=$RAY_ADDRESS --num-cpus=0 --num-gpus=0"
             ) from None
@@ -117,7 +119,7 @@ class RayNodes(Nodes):
                 f"the Ray cluster has not had {self._share} free on {self._count} nodes within {seconds:.0f} s"
             ) from None
         except RayError as error:
-            raise WorkerDied(str(error).strip().splitlines()[-1]) from None
+            raise WorkerDied(redacted(str(error)).strip().splitlines()[-1]) from None
         self._node_addresses[node] = address
         if differences := other_releases(versions, package_versions()):
             self._say(
