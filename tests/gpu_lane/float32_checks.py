@@ -7,6 +7,7 @@ from emulated_gpu.device import state
 MAY_ROUND = {
     "megarl.learner.model:_build_chunk": "new weights",
     "megarl.learner.weights:load_hf_weights": "loaded weights",
+    "megarl.learner.checkpoints.optimizer_checkpoint:_is_master_of": "a copy that is only compared",
     "megarl.learner.families.deepseek_v3:LatentAttention._up_projection": "activations",
     "megarl.learner.families.gemma4:Attention.get_query_key_value_tensors": "activations",
     "megarl.learner.families.nemotron_h:_gated_group_norm": "activations",
