@@ -169,8 +169,8 @@ BUGS = {
     ),
     "a sync moves the embedding from under the graphs": Bug(
         "megarl.rollout.weight_sync.vllm_model:EngineModel._derive",
-        "embedding.quant_method.process_weights_after_loading(embedding)",
-        "embedding.weight.data = embedding.weight.data.clone()",
+        "layer.quant_method.process_weights_after_loading(layer)",
+        "layer.weight.data = layer.weight.data.clone()",
         "readme",
         "log-prob",
     ),
