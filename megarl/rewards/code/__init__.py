@@ -66,7 +66,7 @@ def scorer(settings: Settings) -> Scorer:
             return [Score(None, f"the tests' set-up fails under {sandbox.python}: {error}")]
         if not failure:
             return [Score(1.0)]
-        return [Score(credit, extra={"failure": failure.reason, FEEDBACK: "\n".join(failure).strip()})]
+        return [Score(credit, extra={"failure": failure.reason, FEEDBACK: f"{failure.reason}\n{failure.test}".strip()})]
 
     return Scorer(score)
 
