@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from reference_forms import RIGHT, WRONG
 
 from megarl.config import parse_config
-from megarl.data.problems import Problem
+from megarl.data.problems import Problem, Problems
 from megarl.loop.preflight import check_reward
 from megarl.rewards.extraction import boxed_answer, lenient_answer
 from megarl.rewards.math import fast_verdict, math_verify_verdict, plain, reference_answer
@@ -32,7 +32,7 @@ def is_accepted(answer, reference):
 
 
 def problems(*references):
-    return [Problem(f"set:{row}", "?", reference, "set") for row, reference in enumerate(references, 1)]
+    return Problems(Problem(f"set:{row}", "?", reference, "set") for row, reference in enumerate(references, 1))
 
 
 def test_right_answers_to_references_in_any_form_are_accepted():
