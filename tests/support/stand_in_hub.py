@@ -109,7 +109,6 @@ def serving(home, monkeypatch):
                 "ENDPOINT": url,
                 "HUGGINGFACE_CO_URL_TEMPLATE": url + "/{repo_id}/resolve/{revision}/{filename}",
                 "HF_HUB_CACHE": str(home / "hub"),
-                "HF_HUB_ETAG_TIMEOUT": 100,
                 **dict.fromkeys(switches, True),
             },
             hf_api.api: {"endpoint": url},

@@ -26,7 +26,6 @@ COMMIT = re.compile(r"[0-9a-f]{40}")
 SNAPSHOT = re.compile(r"models--(.+?)--(.+)/snapshots/([0-9a-f]{40})")
 LOCAL = ("models", "runs", "checkpoints")  # the folders of the manual's examples
 PATIENCE = 100  # seconds to wait for the hub's answer, if the cache has none
-LONGEST_TIMEOUT = 24 * 86400  # seconds; with a longer one, httpcore2 2.19 fails to connect
 ADVICE = {
     401: "run `hf auth login` or set HF_TOKEN",
     403: "use a token with access to it (HF_TOKEN)",
@@ -80,7 +79,6 @@ def resolve(name: str, kind: Kind) -> str:
     """Return the commit that a name stands for. Raises the client's errors, which `hub_answer` puts into words."""
     from huggingface_hub import HfApi, constants, errors
 
-    constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, LONGEST_TIMEOUT)
     repo, _, revision = name.partition("@")
     if COMMIT.fullmatch(revision):
         return revision
