@@ -191,6 +191,7 @@ def _patch_cuda() -> None:
     results: dict[str, Any] = {
         "current_device": CPU,
         "device_count": 1,
+        "is_available": False,  # with PYTORCH_NVML_BASED_CUDA_CHECK, which vLLM sets, it would follow device_count
         "memory_allocated": 0,
         "max_memory_allocated": 0,
         "memory_reserved": 0,
