@@ -8,6 +8,7 @@ import hashlib
 import io
 import os
 import re
+import stat
 import threading
 import warnings
 from collections.abc import Iterable, Iterator
@@ -72,11 +73,13 @@ class ImageStore:
     def _of_file(self, path: Path) -> Image:
         if path not in self._known:
             try:
-                if not path.is_file():
-                    raise BadImage(f"is missing: no file {_shown(path)}; paths start at the data file's folder")
+                if "\0" in str(path) or not stat.S_ISREG(path.stat().st_mode):  # is_file would hide other errors
+                    raise FileNotFoundError
                 if path.stat().st_size > MAX_SIZE:
                     raise BadImage(f"({_shown(path)}) is larger than {MAX_SIZE >> 20} MiB; scale it down")
                 content = path.read_bytes()
+            except FileNotFoundError, NotADirectoryError:
+                raise BadImage(f"is missing: no file {_shown(path)}; paths start at the data file's folder") from None
             except OSError as error:
                 raise BadImage(f"({_shown(path)}) can't be read: {error.strerror}") from None
             size = self._checked(content, f"({_shown(path)}) ")
