@@ -91,7 +91,8 @@ def _keys_of_variable(name: str, value: str) -> list[str]:
     """Return a variable's value, without "Bearer", if it is a key; else its secret parts, such as a URL's password."""
     if is_key_variable(name, value):
         return value.split()[-1:]
-    return [part for part in secrets_in(value, "arguments.text") if is_key_variable("password", part)]
+    parts = secrets_in(value, "arguments.text")
+    return [part for part in parts if is_key_variable("password", part) and not part.startswith("$")]
 
 
 def print_traceback() -> None:
