@@ -10,7 +10,7 @@ from megarl.types import Prompt, Sample, SampleGroup
 
 ANNOTATIONS = ("old_logprobs", "ref_logprobs", "values", "returns", "correction", "held", "inputs", "routes")
 ANNOTATIONS += ("support_spans", "teacher_logprobs", "teacher_ids", "parents", "turn_rewards", "grammar_index")
-ANNOTATIONS += ("added", "off_policy", "behavior_logprobs")
+ANNOTATIONS += ("added", "off_policy", "behavior_logprobs", "has_teacher")
 
 
 def make_group(prompt_ids, *responses):
@@ -101,11 +101,12 @@ def annotated(*names):
         setattr(batch, name, torch.arange(len(batch.tokens)) + 100 * i + 0.25)
     batch.support_ids, batch.grammar_masks = torch.arange(7), ["mask"]
     batch.images = [(f"image {i}",) * (i % 3) for i in range(6)]
+    batch.teacher_prompts = [[i] if i % 2 else None for i in range(6)]
     return batch
 
 
 PER_TOKEN = ("tokens", "mask", "advantages", "rollout_logprobs", "weight_versions")
-NOT_PER_TOKEN = ("support_ids", "images", "grammar_masks")
+NOT_PER_TOKEN = ("support_ids", "images", "grammar_masks", "teacher_prompts")
 
 
 @pytest.mark.parametrize("names", [(), ("old_logprobs",), ("values", "returns"), ANNOTATIONS], ids=str)
@@ -120,6 +121,7 @@ def test_selected_sequences_keep_all_that_belongs_to_them(chosen, names):
         assert getattr(picked, name).dtype == getattr(batch, name).dtype
     assert picked.support_ids is batch.support_ids
     assert picked.images == [batch.images[i] for i in chosen]
+    assert picked.teacher_prompts == [batch.teacher_prompts[i] for i in chosen]
     assert picked.prompt_index.tolist() == [batch.prompt_index[i] for i in chosen]
     assert all(getattr(picked, name) is None for name in ANNOTATIONS if name not in names)
 
@@ -135,8 +137,9 @@ def test_every_field_of_a_batch_is_selected():
 
 
 def are_equal(one, other):
-    tensors = [f.name for f in fields(Batch) if f.name not in ("images", "grammar_masks")]
-    has_same_lists = (one.images, one.grammar_masks) == (other.images, other.grammar_masks)
+    lists = ("images", "grammar_masks", "teacher_prompts")
+    tensors = [f.name for f in fields(Batch) if f.name not in lists]
+    has_same_lists = all(getattr(one, name) == getattr(other, name) for name in lists)
     return has_same_lists and all(torch.equal(getattr(one, name), getattr(other, name)) for name in tensors)
 
 

@@ -1,12 +1,13 @@
 """Print what preflight says on emulated GPUs, as JSON: python -m emulated_gpu preflight_lines.py SETTINGS ...
 
-Each argument is overrides of the quick start; those in capitals are environment variables, or SM for the GPUs' compute
-capability.
+Each argument is overrides of the quick start; those in capitals are environment variables, SM for the GPUs' compute
+capability, or TE for the release of Transformer Engine.
 """
 
 import json
 import os
 import sys
+from importlib.metadata import version
 from unittest.mock import patch
 
 from emulated_gpu import runtime
@@ -30,7 +31,9 @@ def check(overrides):
 
 
 def said(words):
-    with patch.dict(os.environ, [word.split("=") for word in words if word[0].isupper()]):
+    variables = dict(word.split("=") for word in words if word[0].isupper())
+    versions = {"transformer-engine": variables.get("TE", version("transformer-engine"))}
+    with patch.dict(os.environ, variables), patch("megarl.config.attention.package_versions", lambda _: versions):
         try:
             return "\n".join(map(str, findings_of(lambda: check([word for word in words if word[0].islower()]))))
         except UserError as error:

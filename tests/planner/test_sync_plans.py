@@ -15,7 +15,9 @@ FULL = pytest.mark.full
     [
         "qwen2_5_math_7b",
         "qwen3_30b_a3b",
-        pytest.param("qwen3_30b_a3b learner.world_size=32 rollout.engines=16", marks=FULL),
+        pytest.param(
+            "qwen3_30b_a3b learner.world_size=32 rollout.engines=16 rollout.tensor_parallel_size=2", marks=FULL
+        ),
         pytest.param("qwen3_235b_a22b", marks=FULL),
         pytest.param("qwen3_235b_a22b rollout.expert_parallel=true", marks=FULL),
     ],
