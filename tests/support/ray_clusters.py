@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import secrets
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -38,7 +39,8 @@ def ray_cluster(*nodes):
     """A head without resources, and a node for each dict of resources; all on this machine."""
     from ray.cluster_utils import Cluster
 
-    with TemporaryDirectory() as home:
+    # Else Ray would save a token in the head's home, where the other nodes don't look.
+    with TemporaryDirectory() as home, patch.dict(os.environ, RAY_AUTH_TOKEN=secrets.token_hex(32)):
         cluster = Cluster()
         try:
             with patch.dict(os.environ, head_variables(home)):
