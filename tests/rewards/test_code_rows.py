@@ -508,10 +508,9 @@ def test_a_row_of_100_mb_is_loaded_checked_and_graded_with_the_default_limits(tm
     group = Group(problems["train"][0].as_prompt(), 2)
     with reward_pool(config.reward) as pool:
         verdicts = [pool.submit(group, i, Completion(text)) for i, text in enumerate([program, "print(2000000)"])]
-        assert [(one.result().score, one.result().extra) for one in verdicts] == [
-            (1, {}),
-            (0, {"failure": "test 2: wrong output"}),
-        ]
+        right, wrong = (verdict.result() for verdict in verdicts)
+    assert (right.score, right.extra, wrong.score, wrong.extra["failure"]) == (1, {}, 0, "test 2: wrong output")
+    assert len(wrong.extra["feedback"]) < 1000
 
 
 def test_tests_that_the_key_leaves_out_are_named():
