@@ -16,12 +16,13 @@ from emulated_gpu.replay import first_fault
 from emulated_gpu.te import gemm
 from lane_cases import Case
 from megatron.core.distributed import param_and_grad_buffer
-from megatron.core.fusions import fused_bias_swiglu
+from megatron.core.fusions.fused_swiglu_triton import TritonSwiGLUFunction
 from megatron.core.pipeline_parallel.p2p_communication import P2PCommunicator
 from megatron.core.tensor_parallel import VocabParallelEmbedding, mappings
 from megatron.core.tensor_parallel.random import CheckpointFunction, get_cuda_rng_tracker
 from megatron.core.transformer.mlp import MLP
 
+import megarl.config.attention
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.modules import layers
@@ -206,11 +207,12 @@ def fused_rope_has_other_angles(mesh):
 
 
 def silus_derivative_lacks_a_term(mesh):
-    def backward(gradient, features):
-        gate, up = features.chunk(2, -1)
-        return torch.cat([gradient * gate.sigmoid() * up, gradient * torch.nn.functional.silu(gate)], -1)
+    def backward(ctx, gradient):
+        gate, up = ctx.saved_tensors[0].chunk(2, -1)
+        wrong = torch.cat([gradient * gate.sigmoid() * up, gradient * torch.nn.functional.silu(gate)], -1)
+        return wrong, None, None, None
 
-    fused_bias_swiglu.swiglu_back = backward
+    TritonSwiGLUFunction.backward = staticmethod(backward)
 
 
 def mlps_get_the_previous_micro_batchs_gradient(mesh):
@@ -301,4 +303,5 @@ def recomputation_keeps_only_the_residuals_gradient(mesh):
 
 def on_sm120_with_its_defect(mesh):
     runtime.PROPERTIES |= {"major": 12, "minor": 0}
+    megarl.config.attention.package_versions = lambda _: {"transformer-engine": "2.17.1"}  # the release that has it
     softmax_statistics_in_another_layout(mesh)

@@ -1,9 +1,11 @@
 """A merge into bf16 keeps a small adapter, with the same bytes in every layout, and evaluations serve the adapter."""
 
 import json
+import shutil
 
 import pytest
 import torch
+from safetensors.torch import load_file, save_file
 from small_runs import rows_of, write_config
 from whole_runs import megarl, train
 
@@ -43,7 +45,10 @@ def test_a_merge_depends_neither_on_shards_nor_on_the_order_of_a_sum(monkeypatch
 @pytest.mark.processes
 def test_eval_of_a_bf16_run_or_its_adapter_samples_as_the_run_did(qwen2, tmp_path):
     sections = {"learner": {"lora": {"rank": 2}}, "rollout": {"max_response_tokens": 8}, "recipe": "reinforce"}
-    config, run = write_config(tmp_path, qwen2, 1, **sections), tmp_path / "run"
+    base = shutil.copytree(qwen2, tmp_path / "base")  # in bf16: an engine may keep more of an fp32 file than a learner
+    weights = {name: weight.bfloat16() for name, weight in load_file(qwen2 / "model.safetensors").items()}
+    save_file(weights, base / "model.safetensors", {"format": "pt"})
+    config, run = write_config(tmp_path, base, 1, **sections), tmp_path / "run"
     train(config, run, "model.precision=bf16", "run.export=true")
     trained = [row["response"] for row in rows_of(run / "samples/eval_000001.jsonl")]
     assert trained != [row["response"] for row in rows_of(run / "samples/eval_000000.jsonl")]
