@@ -50,6 +50,7 @@ def with_fused_swiglu():
         results = (torch.empty_like(y), torch.empty_like(*probs)) if probs else torch.empty_like(y)
         return _fused("swiglu", [grad, y], results)
 
+    fused_bias_swiglu.HAVE_TRITON = False  # its kernels keep the same tensors, but need their values
     fused_bias_swiglu.swiglu = fused_bias_swiglu.weighted_swiglu = forward
     fused_bias_swiglu.swiglu_back = fused_bias_swiglu.weighted_swiglu_back = backward
 
