@@ -29,6 +29,7 @@ class DeltaNet(GatedDeltaNet):
         super().__init__(*args, **kwargs)
         self.in_proj.sections = dict(zip(self.in_proj_split_names, self.in_proj_split_sections, strict=True))
         self.out_proj.register_forward_pre_hook(_with_plain_strides)
+        self.out_norm.weight.sum_gradients_across_tp_domain = False  # GatedNorm has summed it already
 
     def forward(
         self, hidden_states: Tensor, *args: Any, packed_seq_params: PackedSequences | None = None, **kwargs: Any
@@ -108,8 +109,8 @@ class GatedNorm(torch.nn.Module):
         self.eps, self.weight = eps, torch.nn.Parameter(torch.ones(hidden_size))
 
     def forward(self, x: Tensor, gate: Tensor) -> Tensor:
-        # Each tensor-parallel rank has the gradient of its own heads. Megatron sums those only with sequence
-        # parallelism. The weight is float32, as published, but engines round it to the activations' dtype.
+        # Each tensor-parallel rank has the gradient of its own heads. Megatron 0.19 sums those only with
+        # sequence parallelism. The weight is float32, as published, but engines round it to the activations' dtype.
         weight = copy_to_tensor_model_parallel_region(self.weight).to(x.dtype)
         return gated_rms_norm(x, gate, weight, self.eps)
 
