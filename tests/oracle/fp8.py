@@ -74,7 +74,7 @@ class InFp8(TorchFunctionMode):
         self._scheme, self._cache = SCHEMES.get(scheme), cache
 
     def __torch_function__(self, function, types, args=(), kwargs=None):
-        is_gemm = function in (F.linear, Tensor.matmul, torch.matmul)
+        is_gemm = function.__name__ in ("linear", "matmul")  # by name: the learner wraps torch.matmul on some CPUs
         if is_gemm and self._cache and args[1].dim() == 4:  # with scales of 1
             args = [operand.to(E4M3).to(operand.dtype) for operand in args]
         elif is_gemm and args[1].untyped_storage().data_ptr() in self._storages:
