@@ -1,11 +1,8 @@
 """Ways to start a job on emulated GPUs. Each is called as `whole_runs.megarl`. All nodes are this machine."""
 
-import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from subprocess import CompletedProcess
-from unittest.mock import patch
 
 from ray_clusters import ray_cluster
 from whole_runs import megarl
@@ -32,8 +29,6 @@ def on_two_nodes(*arguments, folder, variables, **named):
 def on_ray(*arguments, variables, **named):
     """The rank has GPU 0, and another node of the cluster has GPU 1."""
     of_nodes = {name: value for name, value in variables.items() if name != "PYTHONPATH"}  # which the job brings
-    with ExitStack() as stack:
-        with patch.dict(os.environ, of_nodes | {"CUDA_VISIBLE_DEVICES": "1"}):
-            cluster = stack.enter_context(ray_cluster({"num_cpus": 1, "num_gpus": 1}))
+    with ray_cluster({"num_cpus": 1, "num_gpus": 1}, variables=of_nodes | {"CUDA_VISIBLE_DEVICES": "1"}) as cluster:
         own = {"RAY_ADDRESS": cluster.address, "CUDA_VISIBLE_DEVICES": "0"}
         return megarl(*arguments, variables=variables | own, **named)

@@ -35,8 +35,11 @@ def requests_of_head(environment):
 
 
 @contextmanager
-def ray_cluster(*nodes):
-    """A head without resources, and a node for each dict of resources; all on this machine."""
+def ray_cluster(*nodes, variables=None):
+    """A head without resources, and a node for each dict of resources; all on this machine.
+
+    Only the nodes get `variables`. This process has the cluster's token until the block ends.
+    """
     from ray.cluster_utils import Cluster
 
     # Else Ray would save a token in the head's home, where the other nodes don't look.
@@ -45,8 +48,9 @@ def ray_cluster(*nodes):
         try:
             with patch.dict(os.environ, head_variables(home)):
                 cluster.add_node(**SMALL, num_cpus=0, num_gpus=0, include_dashboard=False)
-            for resources in nodes:
-                cluster.add_node(**SMALL, **resources)
+            with patch.dict(os.environ, variables or {}):
+                for resources in nodes:
+                    cluster.add_node(**SMALL, **resources)
             yield cluster
         finally:
             cluster.shutdown()

@@ -46,9 +46,7 @@ def test_rewards_have_rank_0s_variables_and_path_of_which_ray_learns_no_secret(t
         (file := tmp_path / f"{name}.py").parent.mkdir(exist_ok=True)
         file.write_text(text)
     with ExitStack() as stack:
-        with monkeypatch.context() as of_the_node:
-            of_the_node.setenv("PYTHONPATH", str(tmp_path / "node"))
-            cluster = stack.enter_context(ray_cluster({"num_cpus": 1}))
+        cluster = stack.enter_context(ray_cluster({"num_cpus": 1}, variables={"PYTHONPATH": str(tmp_path / "node")}))
         monkeypatch.chdir(tmp_path)
         given = {"PYTHONPATH": "src", "PYTHONSAFEPATH": "1", "MY_SCALE": "5"}
         variables = given | {"MY_KEY": SECRET, "RAY_ADDRESS": cluster.address, "MASTER_ADDR": "127.0.0.1"}
