@@ -38,6 +38,13 @@ def refusals(text, *overrides):
     return str(error.value).splitlines()
 
 
+def test_a_checkpoint_is_refused_only_if_verl_would_resume_from_it():
+    job = f"{GRPO}trainer.resume_from_path=checkpoints/global_step_5\n"
+    (refusal,) = refusals(job, "trainer.resume_mode=resume_path")
+    assert "trainer.resume_mode=resume_path: changes training" in refusal
+    assert translated(job).model.path == "models/small"
+
+
 def test_verls_defaults_are_written_out():
     config = translated(GRPO)
     recipe, schedule = config.recipe, config.schedule
@@ -159,12 +166,21 @@ def test_values_that_lack_one_variable_get_one_line_whose_advice_works(monkeypat
     [
         ("torchrun -m verl.trainer.sft_trainer data.train_files=a model.path=b optim.lr=1 engine.x=1", "not an RL job"),
         ("base_model: a\nlearning_rate: 1e-5\nsequence_len: 8\nsample_packing: true\nval_set_size: 0", "not an RL job"),
+        ("compute_environment: LOCAL_MACHINE\nnum_processes: 8\ndistributed_type: FSDP", "not an RL job"),
+        ("model_name_or_path: a/b\ndataset_name: c\npacking: true", "not an RL job"),
+        ("# Notes\nIt (still) isn't a script.", "not a valid shell script.* give --from"),
+        ('{"question": "a"}\n{"question": "b"}', "not valid YAML.* give --from"),
         (f"{GRPO}model_engine=veomni\n{ACTOR}.veomni.param_offload=true", "model_engine=veomni: .* dp, megatron"),
     ],
 )
 def test_a_file_of_another_kind_gets_one_line(text, said):
     (line,) = refusals(text)
     assert re.search(said, line)
+
+
+def test_a_python_program_is_named_as_such():
+    with pytest.raises(UserError, match="^train.py is a Python program"):
+        translated("from trl import GRPOConfig\nconfig = GRPOConfig(beta=0.1)\n", name="train.py")
 
 
 def test_every_mistake_is_named_and_its_advice_works():

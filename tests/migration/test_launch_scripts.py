@@ -93,6 +93,37 @@ def test_a_script_is_read_as_bash_runs_it(settings, monkeypatch, exported):
     assert found == expected and len(found) >= 11
 
 
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "script",
+    [
+        "n=4; f() { local n=9; m=$n; }; f; python -m t a.n=$n a.m=$m",
+        "n=4; f() { declare n; n=9; g; }; g() { m=$n; export k=1; }; f; python -m t a.n=$n a.m=$m a.k=$k",
+        "n=4; f() { declare -g n=9; }; f; python -m t a.n=$n",
+        'n=4; f() { if [ -z "$UNSET" ]; then return; fi; n=9; }; f; m=1; python -m t a.n=$n a.m=$m',
+        'f() { n=$1; shift; python -m t a.n=$n "$@"; }; f a.first=1 a.second=2',
+        "f() { shift 2; g; python -m t a.n=$1; }; g() { shift; }; f 1 2 3 4",
+        "set -eo pipefail; set -- 3 4; set -x; python -m t a.n=${1:-8} a.m=$2",
+        'n=${N:-$((1024 * 2))}; m="${M:-$(( (n + $n) / 4 ))}"; python -m t a.n=$n a.m=$m',
+        "n=1; f() { m=$n; }; n=2 f; python -m t a.n=$n a.m=$m",
+    ],
+)
+def test_functions_arguments_and_calculated_defaults_have_the_values_that_bash_gives_them(settings, script):
+    printed = subprocess.check_output(["bash", "-c", f"python() {{ printf '%q\\n' \"$@\"; }}\n{script}"], text=True)
+    read, expected = (
+        {key: (setting.value, setting.doubt) for key, setting in settings(text).items()} for text in (script, printed)
+    )
+    assert read == expected
+
+
+@pytest.mark.parametrize("ending", ["\\\n  # a.old=2 \\", "\\ ", ""], ids=["comment", "space", "no backslash"])
+def test_overrides_that_a_slip_has_cut_off_from_the_job_are_refused(settings, ending):
+    script = f"python -m t a.first=1 {ending}\n  a.second=3\n"
+    with pytest.raises(UserError, match=f"line {script.count('\n')}: the job doesn't get these overrides"):
+        settings(script)
+    assert len(settings("python -m t a.first=1 \\\n  a.second=3\n")) == 2
+
+
 def test_a_secret_of_the_environment_is_not_copied(settings, monkeypatch):
     monkeypatch.setenv("JUDGE_API_KEY", "sk-4fj29dkq81mzp0a7")
     found = settings("key=${JUDGE_API_KEY:-none}\npython -m t a.key=$key")["a.key"]
@@ -110,8 +141,8 @@ def test_the_last_override_wins_and_then_the_command_line(settings):
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("a.x=1\na.y='open\n", "job.sh, line 2: a quote"),
-        ("a.x=$(open", "line 1: a quote"),
+        ("a.x=1\na.y='open\n", "job.sh, line 2: not a valid shell script .a quote"),
+        ("a.x=$(open", "line 1: not a valid shell script .a quote"),
         ("ls\n", "has no settings"),
         ("python -m t a.x=1 $(cat more)", "may add overrides"),
         ("a=xx\n" + "a=$a$a\n" * 60, "characters; shorten it"),
@@ -151,6 +182,13 @@ def test_a_scripts_constants_are_expanded(settings):
         "n=4 ls",
         "n=4\nread n",
         "n=4\n((n++))",
+        "n=4\nm=$((n++))",
+        "n=4\n: $((n *= 2))",
+        "n=4\nlet n=n*2",
+        "declare -i n=4*2",
+        "n=4\nf() { x && return; n=5; }\nf",
+        "f() { x && shift; n=$1; }\nf 4 5",
+        "case a in a) n=4;& b) n=5;; esac",
         "n=4\nsource other.sh",
         "f() {\nn=4\n}",
         "function f {\nn=4\n}",

@@ -45,6 +45,8 @@ def read(path: Path) -> Settings:
         raise UserError(f"{file} can't be read ({why}); give --from a YAML file or a launch script") from None
     if len(text) > yaml12.MAX_CHARACTERS:
         raise UserError(f"{file} has more than {yaml12.MAX_CHARACTERS:,} characters; give --from a config")
+    if path.suffix.lower() in (".py", ".ipynb"):
+        raise UserError(f"{file} is a Python program, which megarl doesn't read; give --from its settings as YAML")
     first = next((line for line in text.splitlines() if line.strip() and not line.lstrip().startswith("#")), "")
     is_yaml = path.suffix in (".yaml", ".yml", ".json") or YAML_KEY.match(first)
     if not (settings := _of_yaml(file, text) if is_yaml else _of_script(file, text)):
@@ -68,7 +70,9 @@ def _of_yaml(file: str, text: str) -> Settings:
         values = yaml12.load(text)
     except yaml12.InvalidYAML as error:
         where = f", line {error.problem_mark.line + 1}" if error.problem_mark else ""
-        raise UserError(f"{file}{where}: not valid YAML ({one_line(error.problem)}); correct it") from None
+        raise UserError(
+            f"{file}{where}: not valid YAML ({one_line(error.problem)}); correct it, or give --from a job's config"
+        ) from None
     return dict(_flat("", values, file)) if isinstance(values, dict) else {}
 
 
@@ -96,6 +100,8 @@ def _of_the_job(file: str, found: list[Command]) -> Iterator[Word]:
     jobs = [one for one in found if _has_overrides(one) and _names_a_program(one)]
     if len(lines := [job.words[0].line for job in jobs if not job.doubt]) > 1:
         raise UserError(f"{file}: lines {lines[0]} and {lines[1]} each start a job; give --from a copy that has one")
+    if jobs:
+        _refuse_cut_off_overrides(file, found[found.index(jobs[-1]) + 1 :])
     for command in (one for one in found if _has_overrides(one) or not _is_assignment(one)):
         follows_overrides, doubt = False, "" if jobs == [command] else command.doubt  # the only job is the one meant
         for word in command.words:
@@ -103,6 +109,16 @@ def _of_the_job(file: str, found: list[Command]) -> Iterator[Word]:
                 raise UserError(f"{file}, line {word.line}: {shown(word.text)} may add overrides, but {word.doubt}")
             follows_overrides |= bool(OVERRIDE.fullmatch(word.text))
             yield replace(word, doubt=word.doubt or doubt)
+
+
+def _refuse_cut_off_overrides(file: str, after_the_job: list[Command]) -> None:
+    """The job ran without such overrides, although its author may have meant them."""
+    for command in after_the_job:
+        if _has_overrides(command) and not _is_assignment(command):
+            raise UserError(
+                f"{file}, line {command.words[0].line}: the job doesn't get these overrides, since a comment or a line "
+                "without a final backslash has ended its command; remove them, or join them to the command"
+            )
 
 
 def _has_overrides(command: Command) -> bool:

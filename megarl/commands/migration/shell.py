@@ -1,8 +1,9 @@
 """The commands that a launch script would run, found by following its syntax tree. Nothing is executed."""
 
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 
 from tree_sitter import Node
@@ -14,6 +15,9 @@ from megarl.types import UserError
 COMPARISONS = {"-eq": "==", "-ne": "!=", "-lt": "<", "-le": "<=", "-gt": ">", "-ge": ">="}
 SETS_ANY_VARIABLE = ("source", ".", "eval")
 SETS_ITS_ARGUMENTS = ("read", "readarray", "mapfile", "getopts", "printf", "unset")
+NAME = re.compile(r"[A-Za-z_]\w*")
+PLAIN_DECLARATION = re.compile(r"-[aAgrx]+")  # other flags, such as -i, change how a value is read
+CHANGES_A_NUMBER = re.compile(r"\+\+|--|(?<![=!<>])=(?!=)")
 Status = bool | str  # whether a command succeeds, or why that is not known
 
 
@@ -21,6 +25,14 @@ Status = bool | str  # whether a command succeeds, or why that is not known
 class Command:
     words: list[Word]
     doubt: str  # why it may not run
+
+
+@dataclass
+class _Call:
+    """A function that is running."""
+
+    has_returned: Status = False
+    shadowed: dict[str, list[Word]] = field(default_factory=dict)  # the caller's values of its local variables
 
 
 def commands(file: str, script: str) -> list[Command]:
@@ -39,8 +51,19 @@ class _Reader:
     def __init__(self, variables: Variables) -> None:
         self.variables, self.commands = variables, list[Command]()
         self._functions: dict[str, Node] = {}
+        self._calls: list[_Call] = []
 
     def run(self, node: Node) -> Status:
+        has_returned = self._calls[-1].has_returned if self._calls else False
+        if has_returned is True:
+            return self.variables.unknown(node).doubt
+        with self._doubting(has_returned):
+            status = self._statement(node)
+        if node.type in ("command", "variable_assignment", "declaration_command", "test_command"):
+            self._forget_calculated(node)
+        return status
+
+    def _statement(self, node: Node) -> Status:
         self.variables.count(node)
         children, unknown = node.named_children, self.variables.unknown(node).doubt
         match node.type:
@@ -52,10 +75,8 @@ class _Reader:
             case "variable_assignment":
                 self._assign(node, values := self._assigned(node))
                 return joined(values, 0).doubt or True
-            case "declaration_command":  # export expands all its arguments first
-                assignments = [child for child in children if child.type == "variable_assignment"]
-                for one, values in [(one, self._assigned(one)) for one in assignments]:
-                    self._assign(one, values)
+            case "declaration_command":
+                self._declare(node)
             case "function_definition":
                 self._functions[text_of(children[0])] = children[-1]
             case "if_statement":
@@ -99,28 +120,77 @@ class _Reader:
     def _command(self, node: Node, later: list[Node]) -> Status:
         unknown, parts = self.variables.unknown(node).doubt, [*node.children, *later]
         parts = [part.children[0] if part.type == "command_name" else part for part in parts]
-        words: list[Word] = []
-        for part in parts:
-            if part.type == "variable_assignment":  # for this command alone
-                words.append(_as_override(part, joined(self._assigned(part), 0)))
-            elif not part.type.endswith("redirect"):
-                words += self.variables.arguments(part)
-        program = words[0].text if words else ""
+        assignments = [(part, self._assigned(part)) for part in parts if part.type == "variable_assignment"]
+        arguments = [part for part in parts if not part.type.endswith(("variable_assignment", "redirect"))]
+        words = [word for part in arguments for word in self.variables.arguments(part)]
+        program, line = words[0].text if words else "", line_of(node)
         if program in SETS_ANY_VARIABLE and not words[-1].text.endswith("/activate"):
-            doubt = f"line {line_of(node)} may set any variable: run it in your shell, and remove it from a copy"
+            doubt = f"line {line} may set any variable: run it in your shell, and remove it from a copy"
             self.variables.doubt_of_others = doubt
-            self._doubt([name for name in self.variables.assigned if name.isidentifier()], line_of(node), doubt)
+            self._doubt([name for name in self.variables.assigned if name.isidentifier()], line, doubt)
         elif program in SETS_ITS_ARGUMENTS:
-            self._doubt([word.text for word in words[1:]], line_of(node), unknown)
+            self._doubt([word.text for word in words[1:]], line, unknown)
+        elif program == "let":
+            self._doubt([name for word in words[1:] for name in NAME.findall(word.text)], line, unknown)
+        elif program in ("set", "shift"):
+            self._change_arguments(words, unknown)
+        elif program == "return" and self._calls:
+            self._calls[-1].has_returned = self.variables.doubt or True
         elif body := self._functions.get(program):
-            positional = {"@": words[1:], **{str(i): words[i : i + 1] for i in range(1, 10)}}
-            before = {name: self.variables.assigned.get(name, []) for name in positional}
-            self.variables.assigned |= positional
-            self.run(body)
-            self.variables.assigned |= before
-        elif words and program != "echo":
-            self.commands.append(Command(words, self.variables.doubt))
+            variables = {text_of(part.children[0]): values for part, values in assignments}
+            self._call(body, variables | {"@": words[1:]})
+        elif (words or assignments) and program != "echo":
+            overrides = [_as_override(part, joined(values, 0)) for part, values in assignments]
+            self.commands.append(Command(overrides + words, self.variables.doubt))
         return {"true": True, "false": False}.get(program, unknown)
+
+    def _call(self, body: Node, local_variables: dict[str, list[Word]]) -> None:
+        self._calls.append(_Call())
+        for name, words in local_variables.items():
+            self._make_local(name, words)
+        self.run(body)
+        self.variables.assigned |= self._calls.pop().shadowed
+
+    def _make_local(self, name: str, words: list[Word]) -> None:
+        shadowed = self._calls[-1].shadowed
+        if name not in shadowed:
+            shadowed[name] = self.variables.get(name, 0)
+            self.variables.assigned[name] = words
+
+    def _declare(self, node: Node) -> None:
+        """Follow `export`, `local` and their like, which expand all their arguments first."""
+        targets = [child for child in node.named_children if child.type in ("variable_assignment", "variable_name")]
+        names = [text_of(target).partition("=")[0].removesuffix("+") for target in targets]
+        flags = [text_of(child) for child in node.named_children if child.type == "word"]
+        assignments = [(target, self._assigned(target)) for target in targets if target.type == "variable_assignment"]
+        is_global = text_of(node.children[0]) in ("export", "readonly") or "g" in "".join(flags)
+        if self._calls and not is_global:
+            for name in names:
+                self._make_local(name, [])
+        for assignment, values in assignments:
+            self._assign(assignment, values)
+        if not all(PLAIN_DECLARATION.fullmatch(flag) for flag in flags):
+            self._doubt(names, line_of(node), self.variables.unknown(node).doubt)
+
+    def _change_arguments(self, words: list[Word], unknown: str) -> None:
+        """Follow `shift`, and a `set` that has more than options."""
+        before, texts = self.variables.get("@", words[0].line), [word.text for word in words]
+        match texts:
+            case ["shift"]:
+                after = before[1:]
+            case ["shift", count] if count.isdecimal() and INTEGER.fullmatch(count):
+                after = before[int(count) :]
+            case ["shift", *_]:
+                after = [replace(word, doubt=unknown) for word in before]
+            case _ if "--" in texts:
+                after = words[texts.index("--") + 1 :]
+            case [_, first, *_] if not first.startswith(("-", "+")):
+                after = words[1:]
+            case _:
+                return
+        if doubt := self.variables.doubt:
+            after = [replace(word, doubt=doubt) for word in max(before, after, key=len)]
+        self.variables.assigned["@"] = after
 
     def _assigned(self, node: Node) -> list[Word]:
         if (value := node.child_by_field_name("value")) is None:
@@ -162,6 +232,14 @@ class _Reader:
         for child in node.named_children:
             self._forget(child, doubt)
 
+    def _forget_calculated(self, node: Node) -> None:
+        """Doubt the variables of a calculation that assigns, such as $((count++))."""
+        if node.type == "arithmetic_expansion" and CHANGES_A_NUMBER.search(text_of(node)):
+            self._doubt(NAME.findall(text_of(node)), line_of(node), self.variables.unknown(node).doubt)
+        elif "$((" in text_of(node):
+            for child in node.named_children:
+                self._forget_calculated(child)
+
     def _if(self, node: Node, others: list[Node]) -> None:
         then = next(child.start_byte for child in node.children if child.type == "then")
         own = [child for child in node.named_children if child not in others]
@@ -178,11 +256,14 @@ class _Reader:
         value = self.variables.word(subject, is_operand=True)
         doubt = value.doubt
         for item in items:
-            patterns = [self.variables.word(one) for one in item.children_by_field_name("value")]
+            pattern_nodes = item.children_by_field_name("value")
+            patterns = [self.variables.word(pattern) for pattern in pattern_nodes]
             doubt = doubt or joined(patterns, 0).doubt
             if doubt or any(fnmatchcase(value.text, pattern.text) for pattern in patterns):
                 with self._doubting(doubt):
-                    self._all([one for one in item.named_children if one not in item.children_by_field_name("value")])
+                    self._all([child for child in item.named_children if child not in pattern_nodes])
+                if item.child_by_field_name("fallthrough"):
+                    doubt = doubt or self.variables.unknown(item).doubt
                 if not doubt:
                     return
 

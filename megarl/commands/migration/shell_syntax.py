@@ -9,8 +9,9 @@ from tree_sitter import Language, Node, Parser
 
 from megarl.types import UserError
 
+_PARSER = Parser(Language(tree_sitter_bash.language()))
 HYDRA_PACKAGE = re.compile(r"^([ \t]*\w+)@(?=[\w.]+=)", re.MULTILINE)  # the grammar rejects it as a command's name
-LINE_BREAK = re.compile(rb"(?<!\\)\n")
+LINE_BREAK = re.compile(rb"(?<!\\)\n|#")  # between two words; a backslash doesn't continue a comment
 
 
 def text_of(node: Node) -> str:
@@ -23,16 +24,28 @@ def line_of(node: Node) -> int:
 
 def parse(file: str, script: str) -> Node:
     """Raises UserError."""
-    parser, source = Parser(Language(tree_sitter_bash.language())), HYDRA_PACKAGE.sub(r"\1\\@", script).encode()
-    ends = [0, *_missed_ends(parser.parse(source).root_node, source), len(source)]
-    root = parser.parse(b";".join(source[start:end] for start, end in pairwise(ends))).root_node
+    source = HYDRA_PACKAGE.sub(r"\1\\@", script).encode()
+    ends = [0, *_missed_ends(_PARSER.parse(source).root_node, source), len(source)]
+    root = _PARSER.parse(b";".join(source[start:end] for start, end in pairwise(ends))).root_node
     if broken := next(_syntax_errors(root), None):
-        raise UserError(f"{file}, line {line_of(broken)}: a quote or bracket is open or out of place; correct it")
+        raise UserError(
+            f"{file}, line {line_of(broken)}: not a valid shell script (a quote or bracket is open or out of place); "
+            "correct it, or give --from a job's launch script"
+        )
     return root
 
 
+def as_arithmetic(node: Node) -> Node | None:
+    """Return the node of a $((...)) that is a variable's default, where the grammar takes it for a subshell."""
+    source = b"\n" * node.start_point.row + b"value=" + (node.text or b"")
+    root = _PARSER.parse(source).root_node
+    value = None if root.has_error else root.children[0].child_by_field_name("value")
+    return value if value and value.type == "arithmetic_expansion" else None
+
+
 def _missed_ends(node: Node, source: bytes) -> Iterator[int]:
-    """Yield where a line ends a command, while the grammar goes on. It does so after two assignments on a line."""
+    """Yield where a line ends a command, while the grammar goes on. It does so after two assignments on a line,
+    and after a comment."""
     children = [child for child in node.children if child.type != "comment"]
     for child, following in zip(children, [*children[1:], None], strict=False):
         yield from _missed_ends(child, source)

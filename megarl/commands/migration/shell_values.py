@@ -9,7 +9,7 @@ from typing import Any
 
 from tree_sitter import Node
 
-from megarl.commands.migration.shell_syntax import line_of, text_of
+from megarl.commands.migration.shell_syntax import as_arithmetic, line_of, text_of
 from megarl.runtime.messages.secret_parts import is_key_variable
 from megarl.types import UserError
 
@@ -52,6 +52,8 @@ class Variables:
     def get(self, name: str, line: int) -> list[Word]:
         if name in self.assigned:
             return self.assigned[name]
+        if name.isdecimal() and INTEGER.fullmatch(name) and name != "0":  # an argument
+            return self.assigned.get("@", [])[int(name) - 1 : int(name)]
         if self.doubt_of_others and name.isidentifier():
             return [Word(f"${name}", line, self.doubt_of_others)]
         if name in os.environ and is_key_variable(name, os.environ[name]):
@@ -141,7 +143,12 @@ class Variables:
         has_value = is_set and bool(value.text or not modifier.startswith(":"))
         if has_value != modifier.endswith("+"):
             return value if has_value else Word("", line)
-        other = self.unknown(node) if node.has_error else joined((self.word(p, is_operand) for p in parts[2:]), line)
+        if len(parts) == 3 and (calculation := as_arithmetic(parts[2])):
+            other = self.word(calculation)
+        elif node.has_error:
+            other = self.unknown(node)
+        else:
+            other = joined((self.word(part, is_operand) for part in parts[2:]), line)
         if modifier.endswith("="):
             self.assigned[name] = [replace(other, doubt=other.doubt or self.doubt)]
         if other.doubt == self.unknown(node).doubt and not is_set:  # as with $(...)

@@ -40,7 +40,7 @@ def translate(path: Path, overrides: list[str], run_folder: str, find_images: Im
 
 def _causes(source: Source) -> list[str]:
     """Return the mistakes in the file's order, with one line for those that have one cause."""
-    if len(source.unknown) > 2 and not any(key.startswith(OF_RL_JOBS) for key in source.settings):
+    if source.unknown and not any(key.startswith(OF_RL_JOBS) for key in source.settings):
         return [
             f"{source.file} is not an RL job of {source.keys.trainer}: it has no rollout or reward, and keys such as "
             f"{shown(source.unknown[0])}; megarl translates only verl's main_ppo and TRL's GRPO: start from megarl init"

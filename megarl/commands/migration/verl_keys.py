@@ -141,7 +141,8 @@ FIXED: dict[str, Fixed] = {
     }),
     "distillation.enabled": Fixed((False,), "see recipe=on_policy_distillation"),
     **_in("trainer", {
-        "val_only": Fixed((False,), "use megarl eval"), "resume_from_path": Fixed((), "export it as the model"),
+        "val_only": Fixed((False,), "use megarl eval"),
+        "resume_mode": Fixed(("auto", "disable"), "export its checkpoint as the model"),
         "v1.trainer_mode": Fixed(("sync",), "see schedule.max_staleness"), "v1.sampler.custom_sampler.path": NULL,
     }),
     "skip.*.enable": OFF, "trainer.remove_clip": OFF, "trainer.rejection_sample": OFF,
@@ -198,7 +199,7 @@ IRRELEVANT = (
     *_named("distillation", "distillation_loss.* n_gpus_per_node nnodes teacher_*"),
     *_named("skip.*", "dump_dir steps action"),
     *_named("trainer", """balance_batch project_name experiment_name logger log_val_generations *_data_dir nnodes
-        n_gpus_per_node esi_redundant_time resume_mode checkpoint_callback_class val_before_train default_*_dir
+        n_gpus_per_node esi_redundant_time resume_from_path checkpoint_callback_class val_before_train default_*_dir
         del_local_ckpt_after_load max_critic_ckpt_to_keep ray_wait_register_center_timeout device use_v1 v1.*_async.*
         v1.sampler.max_off_policy_* v1.sampler.sync_refill_failed_groups v1.sampler.custom_sampler.name
         v1.sampler.sampler_kwargs.*"""),
