@@ -108,9 +108,14 @@ def writes_documented_metrics(run):
 
 
 def must_have_kl(row):
-    """Whether a step has surely trained on a drawn sample. Those that a hook adds count in no KL metric or entropy."""
-    has_drawn = "policy/entropy" in row or row.get("samples/kept", 0) > row.get("added/samples", 0)
-    return bool(row.get("tokens/kept")) and has_drawn
+    """Whether a step has surely trained on a sample whose KL is measured.
+
+    Samples that a hook adds count in no KL metric or entropy, and those without a teacher prompt in no KL metric.
+    """
+    drawn = row.get("samples/kept", 0) - row.get("added/samples", 0)  # at least
+    unprompted = round((1 - row.get("teacher/prompted", 1)) * row.get("samples/generated", 0))
+    has_measured = drawn > unprompted or ("policy/entropy" in row and not unprompted)
+    return bool(row.get("tokens/kept")) and has_measured
 
 
 def kept_for_a_reason(run):
