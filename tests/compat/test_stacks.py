@@ -48,9 +48,19 @@ def test_a_run_that_changes_its_stack_twice_ends_like_one_that_stays(tiny_model,
     assert len(metrics_of(tmp_path / "moves")) == 6
 
 
+def sample_the_next_step_on_the_locked_stack():
+    """An upgrade sets the journal aside, and only the CPU's engine draws the same responses again."""
+    command = [LOCKED, "-m", "megarl", "train", "run.yaml", "--resume", "run.steps=4", "learner.world_size=1"]
+    variables = os.environ | {forks.FOLDER: "0", "MEGARL_FAILPOINT": "rank 0 update 1"}
+    done = subprocess.run(command, capture_output=True, text=True, env=variables)
+    assert done.returncode and any(Path("run/rollouts").glob("step_000004*")), done.stdout[-2000:] + done.stderr[-4000:]
+
+
 def test_a_killed_run_of_an_earlier_release_resumes_on_an_emulated_gpu(release, tmp_path):  # noqa: F811
-    """Since format 2, the journal has the responses of the step after the checkpoint, so that step is repeated."""
+    """The step after the checkpoint is repeated, except for the first release, whose rewards saw other text."""
     before = rows_of(Path("run/metrics.jsonl"))
+    if release != "a33da4c":
+        sample_the_next_step_on_the_locked_stack()
     Path("node").mkdir()
     settings = f"--resume run.steps=4 learner.world_size=1 rollout.max_sequences=8 {SMALL_GRAPHS} {NO_DYNAMO}".split()
     done = train("run.yaml", "run", *settings, variables=emulated_gpu.node(1, tmp_path / "node"), seconds=900)
