@@ -75,6 +75,11 @@ def _has_checkpoints(folder: Path) -> bool:
     return (folder / "metadata.json").is_file() or bool(step_folders(folder / "checkpoints"))
 
 
+def described_in(model: Path) -> Path:
+    """Return the folder that has the config.json and tokenizer of a model, which may be a checkpoint."""
+    return model if (model / "config.json").is_file() or is_adapter(model) else model / "hf"
+
+
 @contextmanager
 def hf_folder(
     model: Path, scratch: Path, say: Callable[[str], object], held: Sequence[int] = (), merges: bool = True
@@ -84,7 +89,7 @@ def hf_folder(
     Another process converts it, and keeps the files `held` open. Without `merges`, a checkpoint's adapters go to the
     folder's adapter/.
     """
-    if (model / "config.json").is_file() or is_adapter(model):
+    if described_in(model) == model:
         yield model
         return
     say(f"converting {model} to the Hugging Face format")
