@@ -41,6 +41,16 @@ async def play(episode):
     async with chat_endpoint(episode) as url, AsyncOpenAI(base_url=url, api_key="none", timeout=None) as client:
         return float(await solve(client, episode.problem))
 """
+TOOL = '''
+def add(a: int, b: int):
+    """Adds.
+
+    Args:
+        a: A number.
+        b: Another.
+    """
+    return a + b
+'''
 
 
 def model_that_may_call(folder):
@@ -85,3 +95,26 @@ def test_an_agent_with_the_openai_client_learns_to_call_its_tool(tmp_path):
     assert steps[0]["mismatch/max"] < 1e-5 and steps[0]["response/turns"] > 1
     for sample in rows_of(tmp_path / "run/samples/step_000001.jsonl"):
         assert ("<tool_response>13</tool_response>" in sample["response"]) == (sample["reward"] == 1)
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_a_checkpoint_is_evaluated_with_tools_and_the_default_chat_template(tmp_path):
+    (tmp_path / "kit.py").write_text(TOOL)
+    (tmp_path / "rows.jsonl").write_text(json.dumps({"question": "6+7?", "answer": "13"}) + "\n")
+    config = write_config(
+        tmp_path,
+        model_that_may_call(tmp_path / "model"),
+        1,
+        data={"train": "rows.jsonl", "eval": "rows.jsonl", "max_prompt_tokens": 400},
+        eval={"samples_per_prompt": 12},
+        rollout={"max_response_tokens": 100},
+        environment={"tools": ["kit:add"]},
+    )
+    evaluation = ["eval", str(config), "model.path=checkpoint", "run.dir=evaluation"]
+    for arguments in (["convert", "to-megatron", "model", "checkpoint"], evaluation):
+        command = [sys.executable, "-m", "megarl.cli", *arguments]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=900)
+        assert done.returncode == 0, done.stdout + done.stderr
+    responses = [sample["response"] for sample in rows_of(tmp_path / "evaluation/problems.jsonl")]
+    assert any("<tool_response>13</tool_response>" in response for response in responses)
