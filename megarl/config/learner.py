@@ -22,7 +22,7 @@ class LoraConfig(Section):
     """LoRA: a weight is W + alpha / rank * B A, and only A and B are trained."""
 
     rank: int = Field(32, ge=1, description="LoRA rank")
-    alpha: float = Field(32, gt=0, description="adapters are scaled by alpha / rank")
+    alpha: float = Field(32.0, gt=0, description="adapters are scaled by alpha / rank")
     targets: list[LoraTarget] = Field(
         ["linear_qkv", "linear_proj", "linear_fc1", "linear_fc2"],
         min_length=1,
