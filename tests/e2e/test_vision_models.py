@@ -111,7 +111,8 @@ def config_for(vision_model, with_torchvision, tmp_path):
 @pytest.mark.full
 @pytest.mark.processes
 def test_a_rehearsal_passes(config_for, tmp_path):
-    assert train(config_for("qwen3_vl"), tmp_path / "run", command="rehearse").stdout.endswith("rehearsal passed.\n")
+    done = train(config_for("qwen3_vl"), tmp_path / "run", "data.decontaminate=false", command="rehearse")
+    assert done.stdout.endswith("rehearsal passed.\n")
 
 
 @pytest.mark.full
