@@ -40,7 +40,8 @@ END
 
 @pytest.mark.parametrize(
     "value",
-    ["$N", "${N:-$M}", '"$N/x y"', "$(touch made; echo 4)", "`touch made`", "$((2 * N))", "$((1 / 0))", "$1", "${0%x}"],
+    ["$N", "${N:-$M}", '"$N/x y"', "$(touch made; echo 4)", "`touch made`", "$((2 * N))", "$((1 / 0))", "$1", "${0%x}"]
+    + ["{1,2}", "{1..2}", "data/{a,b}.parquet"],
 )
 def test_an_expansion_is_neither_run_nor_taken_for_a_value(settings, tmp_path, value):
     found = settings(f"a.first={value} a.second=2\n")
@@ -106,6 +107,10 @@ def test_a_script_is_read_as_bash_runs_it(settings, monkeypatch, exported):
         "set -eo pipefail; set -- 3 4; set -x; python -m t a.n=${1:-8} a.m=$2",
         'n=${N:-$((1024 * 2))}; m="${M:-$(( (n + $n) / 4 ))}"; python -m t a.n=$n a.m=$m',
         "n=1; f() { m=$n; }; n=2 f; python -m t a.n=$n a.m=$m",
+        "n=1; n=2 & { n=3; } & python -m t a.n=$n &\nwait",
+        """case ab in "a*") n=2;; 'a?') n=3;; "a"*) n=4;; esac; python -m t a.n=$n""",
+        'p="a*"; case ab in "$p") n=2;; $p) n=3;; esac; python -m t a.n=$n',
+        """mkdir --help x.{a,b} >/dev/null; python -m t a.n="x{1,2}" a.m=x'{3,4}'""",
     ],
 )
 def test_functions_arguments_and_calculated_defaults_have_the_values_that_bash_gives_them(settings, script):
@@ -145,6 +150,9 @@ def test_the_last_override_wins_and_then_the_command_line(settings):
         ("a.x=$(open", "line 1: not a valid shell script .a quote"),
         ("ls\n", "has no settings"),
         ("python -m t a.x=1 $(cat more)", "may add overrides"),
+        ("python -m t a.{x,y}=1 a.z=1", r"a.\{x,y}=1 may add overrides"),
+        ("python -m t a.$ROLE.lr=1 a.z=1", r"may add overrides, but the script doesn't set \$ROLE"),
+        ("python -m t a.z=1 ${ACTOR}.lr=1", r"may add overrides, but the script doesn't set \$ACTOR"),
         ("a=xx\n" + "a=$a$a\n" * 60, "characters; shorten it"),
         ("a=(x)\n" + "a+=(${a[@]})\n" * 60, "too long"),
         ("f() { f; }\nf", "nested too deeply"),
@@ -189,6 +197,9 @@ def test_a_scripts_constants_are_expanded(settings):
         "n=4\nf() { x && return; n=5; }\nf",
         "f() { x && shift; n=$1; }\nf 4 5",
         "case a in a) n=4;& b) n=5;; esac",
+        "n=4; case ab in a\\*) n=5;; esac",
+        "n=4; case ab in [^b]b) n=5;; esac",
+        "n=4; case 1 in [[:digit:]]) n=5;; esac",
         "n=4\nsource other.sh",
         "f() {\nn=4\n}",
         "function f {\nn=4\n}",

@@ -17,6 +17,7 @@ OVERRIDE = re.compile(r"\+{0,2}(\w[\w-]*(?:[.@][\w@-]+)+|model_engine|reward_mod
 WITHIN_TEXT = re.compile(r"(?:^|[\s=-])\+{0,2}((?:actor_rollout_ref|algorithm|critic|data|reward\w*|trainer)\.[\w.]+)=")
 ASSIGNMENT = re.compile(r"\w+=")
 UNKNOWN_ARGUMENTS = re.compile(r"\$\w+|\$[({].*[)}]|`.*`", re.S)
+UNKNOWN_KEY = re.compile(r"(?=[^=]*\.)(?=[^=]*[${`])[^=/]*=")  # dotted, with an expansion
 OPEN_LIST = re.compile(r"\+*\w+\.[\w.]+=[\[{]")
 DELETION = re.compile(r"~\w+(?:\.\w+)+")
 CONFIG_NAME = re.compile(r"(?:--config-name|-cn)(?:=(.*))?", re.S)
@@ -103,9 +104,11 @@ def _of_the_job(file: str, found: list[Command]) -> Iterator[Word]:
     if jobs:
         _refuse_cut_off_overrides(file, found[found.index(jobs[-1]) + 1 :])
     for command in (one for one in found if _has_overrides(one) or not _is_assignment(one)):
+        may_be_the_job = _has_overrides(command)
         follows_overrides, doubt = False, "" if jobs == [command] else command.doubt  # the only job is the one meant
         for word in command.words:
-            if follows_overrides and word.doubt and UNKNOWN_ARGUMENTS.fullmatch(word.text):
+            has_unknown_key = may_be_the_job and UNKNOWN_KEY.match(word.text)
+            if word.doubt and (has_unknown_key or follows_overrides and UNKNOWN_ARGUMENTS.fullmatch(word.text)):
                 raise UserError(f"{file}, line {word.line}: {shown(word.text)} may add overrides, but {word.doubt}")
             follows_overrides |= bool(OVERRIDE.fullmatch(word.text))
             yield replace(word, doubt=word.doubt or doubt)

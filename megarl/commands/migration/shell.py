@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 
@@ -57,7 +57,8 @@ class _Reader:
         has_returned = self._calls[-1].has_returned if self._calls else False
         if has_returned is True:
             return self.variables.unknown(node).doubt
-        with self._doubting(has_returned):
+        is_in_background = node.next_sibling is not None and node.next_sibling.type == "&"
+        with self._doubting(has_returned), self._subshell() if is_in_background else nullcontext():
             status = self._statement(node)
         if node.type in ("command", "variable_assignment", "declaration_command", "test_command"):
             self._forget_calculated(node)
@@ -98,9 +99,8 @@ class _Reader:
                 with self._doubting(unknown):
                     self._all(children)
             case "subshell" | "pipeline":
-                before = dict(self.variables.assigned)
-                self._all(children)
-                self.variables.assigned = before
+                with self._subshell():
+                    self._all(children)
             case "program" | "compound_statement" | "do_group" | "else_clause" | "redirected_statement":
                 return self._all(children)
             case "variable_assignments":
@@ -116,6 +116,12 @@ class _Reader:
         self.variables.doubt = before or (status if isinstance(status, str) else "")
         yield
         self.variables.doubt = before
+
+    @contextmanager
+    def _subshell(self) -> Iterator[None]:
+        before = dict(self.variables.assigned)
+        yield
+        self.variables.assigned = before
 
     def _command(self, node: Node, later: list[Node]) -> Status:
         unknown, parts = self.variables.unknown(node).doubt, [*node.children, *later]
@@ -257,7 +263,7 @@ class _Reader:
         doubt = value.doubt
         for item in items:
             pattern_nodes = item.children_by_field_name("value")
-            patterns = [self.variables.word(pattern) for pattern in pattern_nodes]
+            patterns = [self.variables.pattern(pattern) for pattern in pattern_nodes]
             doubt = doubt or joined(patterns, 0).doubt
             if doubt or any(fnmatchcase(value.text, pattern.text) for pattern in patterns):
                 with self._doubting(doubt):

@@ -1,5 +1,6 @@
 """The values of a launch script's words, from tree-sitter's syntax tree. What only a shell can know gets a doubt."""
 
+import glob
 import operator
 import os
 import re
@@ -16,6 +17,8 @@ from megarl.types import UserError
 MAX_NODES, MAX_CHARACTERS = 100_000, 100_000  # that are evaluated, and in a value: a short script can double either
 LITERALS = ("word", "number", "extglob_pattern", "regex", "test_operator", "variable_name")
 EXPANSIONS = ("simple_expansion", "expansion")
+BEYOND_FNMATCH = re.compile(r"\\|\[\^|\[:|[?*+@!]\(")  # escapes, and classes and groups that only bash has
+BRACE_LIST = re.compile(r"\{[^{}:]*,[^{}:]*}")  # with a colon, it is one of Hydra's mappings
 INTEGER = re.compile(r"-?(?:0|[1-9]\d{,17})")
 OPERATORS: dict[str, Callable[[int, int], Any]] = {
     **{"+": operator.add, "-": operator.sub, "*": operator.mul, "/": operator.floordiv, "%": operator.mod},
@@ -33,6 +36,10 @@ class Word:
 def joined(parts: Iterable[Word], line: int, separator: str = "") -> Word:
     parts = list(parts)
     return Word(separator.join(part.text for part in parts), line, next((p.doubt for p in parts if p.doubt), ""))
+
+
+def _unquoted_text(node: Node) -> str:
+    return "".join(text_of(part) for part in node.children if part.type == "word")
 
 
 class Variables:
@@ -70,6 +77,8 @@ class Variables:
         if text_of(inner).startswith("${@:") and not self.get("@", line_of(node)):
             return []
         word = self.word(node)
+        if node.type == "concatenation" and BRACE_LIST.search(_unquoted_text(node)):
+            return [replace(word, doubt=self.unknown(node).doubt)]
         if any(part.type in EXPANSIONS for part in (node.children if node.type == "concatenation" else [node])):
             return [replace(word, text=text) for text in word.text.split()] or [word] * bool(word.doubt)
         return [word]
@@ -92,6 +101,15 @@ class Variables:
         if node.type == "arithmetic_expansion" and node.named_child_count == 1:
             return self.number(node.named_children[0])
         return self.unknown(node)
+
+    def pattern(self, node: Node) -> Word:
+        """Return a pattern of `case`, for fnmatch. What is quoted matches only itself."""
+        if node.type == "concatenation":
+            return joined(map(self.pattern, node.children), line_of(node))
+        word = self.word(node)
+        if node.type in ("string", "raw_string"):
+            return replace(word, text=glob.escape(word.text))
+        return self.unknown(node) if BEYOND_FNMATCH.search(text_of(node) + word.text) else word
 
     def unknown(self, node: Node) -> Word:
         return Word(text_of(node), line_of(node), f"only a shell can evaluate line {line_of(node)}")
