@@ -14,7 +14,7 @@ from typing import Any
 
 import ray
 import torch
-from ray.exceptions import RayError
+from ray.exceptions import AuthenticationError, RayError
 from ray.util import get_node_ip_address, placement_group, remove_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
@@ -62,6 +62,11 @@ class RayNodes(Nodes):
             if named := re.fullmatch(r"(.+):(\d+)", os.environ.get("RAY_ADDRESS", "")):
                 socket.create_connection((named[1], int(named[2])), REACH_SECONDS).close()  # ray would try for minutes
             connect()
+        except AuthenticationError:
+            raise UserError(
+                "rollout.placement=ray lacks the Ray cluster's token; set RAY_AUTH_TOKEN to what 'ray get-auth-token' "
+                "prints on its head, or RAY_AUTH_MODE=disabled if the cluster has no authentication"
+            ) from None
         except (OSError, RuntimeError, ValueError) as error:
             raise UserError(
                 f"rollout.placement=ray finds no Ray cluster ({first_line(error)}); start one with "

@@ -163,6 +163,21 @@ def test_a_cluster_that_is_not_there_is_refused_in_one_line(qwen2, tmp_path):
     assert len(done.stderr.strip().splitlines()) == 1
 
 
+@pytest.mark.processes
+@pytest.mark.full
+def test_a_missing_or_wrong_token_is_named_as_the_cause(qwen2, tmp_path):
+    arguments = [f"model.path={qwen2}", "data.max_prompt_tokens=16", f"run.dir={tmp_path}/run", "rollout.placement=ray"]
+    command = [*TRAIN, "quickstart", *arguments, "learner.world_size=1", "learner.tensor_model_parallel_size=1"]
+    without_token = {**os.environ, "HOME": str(tmp_path)}
+    without_token.pop("RAY_AUTH_TOKEN", None)
+    with ray_cluster() as cluster:
+        for token in ({}, {"RAY_AUTH_TOKEN": "0" * 64}):
+            environment = without_token | token | {"RAY_ADDRESS": cluster.address}
+            done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100)
+            assert done.returncode and "Traceback" not in done.stderr, done.stdout + done.stderr
+            assert "set RAY_AUTH_TOKEN to" in done.stderr.splitlines()[-1], done.stderr
+
+
 def samples_of(run: Path) -> list[tuple[str, int, str]]:
     samples = [sample for file in sorted((run / "samples").glob("*.jsonl")) for sample in rows_of(file)]
     return [(sample["prompt_id"], sample["sample"], sample["response"]) for sample in samples]

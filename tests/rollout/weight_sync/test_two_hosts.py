@@ -2,6 +2,7 @@
 
 import json
 import os
+import secrets
 import sys
 from functools import partial
 from pathlib import Path
@@ -49,8 +50,9 @@ def test_colocated_engines_get_the_other_hosts_stage_and_the_link_carries_what_i
     check([on_host(i, sys.executable, HERE / "network_ranks.py", config, RANK=i, **job) for i in range(2)], engines=2)
 
 
-def test_an_engine_on_a_ray_node_gets_its_weights_once(model, on_host, tmp_path):
+def test_an_engine_on_a_ray_node_gets_its_weights_once(model, on_host, tmp_path, monkeypatch):
     pytest.importorskip("ray")
+    monkeypatch.setenv("RAY_AUTH_TOKEN", secrets.token_hex(32))
     rollout, head = {"placement": "ray", "max_response_tokens": 24}, f"{ADDRESSES[0]}:6379"
     config = write_config(tmp_path, model, 1, rollout=rollout, run={"dir": str(tmp_path / "run")})
     roles = "--head --num-cpus=0 --include-dashboard=false --temp-dir=/dev/shm/ray", f"--address={head} --num-cpus=1"
