@@ -90,7 +90,8 @@ class Gpus:
         time.sleep(max(free - time.monotonic(), 0))
         self.excused += launches * each
         self.starved += time.monotonic() - began - launches * each
-        return batch.rollout_logprobs.repeat(width, 1), 0.0
+        logprobs = batch.rollout_logprobs  # the entropy must fit them, or the engines' sampler would count as biased
+        return torch.stack([logprobs, -logprobs])[:width], 0.0
 
     def sync(self, *_: Any) -> None:
         time.sleep(SYNC_SECONDS / self.speed)

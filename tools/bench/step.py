@@ -148,7 +148,7 @@ def compare(work: Workload, folder: Path, options: argparse.Namespace, precision
     overrides = [*megarl_settings(work, model, prompts), f"model.precision={precision}", *options.overrides]
     if (updates := load_config("quickstart", overrides).updates_per_step) != 1:
         raise UserError(f"these overrides make {updates} updates per step, but TRL makes one; remove them")
-    dense = DENSE if work.turns == 1 else DENSE[1:]  # an episode scores itself
+    dense = DENSE if work.turns == 1 else []  # an episode scores itself
     runs = {"megarl": dense} | ({"megarl_skipping": []} if work.turns == 1 and not work.notes else {})
     roots = {}
     if earlier := getattr(options, "earlier", None):
