@@ -5,7 +5,7 @@ CuMemAllocator run unchanged.
     sleep.py         what lies under CuMemAllocator
     interpreter.py   Triton's interpreter, which runs vLLM's own Triton kernels
     kernels.py       how a stand-in is launched; the compiled kernels that vLLM also has for CPUs
-    torch_kernels.py those kernels for vLLM's CUDA wheel, which lacks them
+    torch_kernels.py the elementwise ones among those, in torch
     attention.py, fp8.py, experts.py   the other compiled kernels
 """
 

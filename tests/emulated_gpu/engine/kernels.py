@@ -39,22 +39,6 @@ def define(function, parameters):
 
 
 @kernel("out")
-def rms_norm(out, x, weight, eps):
-    """vLLM's kernel for CPUs takes its input to be contiguous; that for GPUs follows its strides."""
-    torch.ops._C.rms_norm(out, x.contiguous(), weight, eps)
-
-
-@kernel("query", "key")
-def rotary_embedding(positions, query, key, head_size, *rest):
-    """Likewise: it can't follow the strides of [tokens, heads, features]."""
-    key = query.clone() if key is None else key  # a layer that reuses keys has none
-    flat = [x.flatten(1).clone(memory_format=torch.contiguous_format) for x in (query, key)]
-    torch.ops._C.rotary_embedding(positions, *flat, head_size, *rest)
-    for x, rotated in zip((query, key), flat, strict=True):
-        x.copy_(rotated.view(x.shape))
-
-
-@kernel("out")
 def vocab_parallel_embedding(out, ids, weight, first, end, *_):
     own = (ids >= first) & (ids < end)
     out.copy_(torch.where(own[:, None], weight[(ids.long() - first) * own], 0))
@@ -75,15 +59,11 @@ def install():
         from vllm.platforms.cpu import CpuPlatform
 
         CpuPlatform.import_kernels()
-    else:
-        torch_kernels.install()
-    own = {"rms_norm": rms_norm, "rotary_embedding": rotary_embedding}
+    torch_kernels.install()
     for qualified in torch._C._dispatch_get_all_op_names():
         space, _, name = qualified.partition("::")
         if space == "_C" and torch._C._dispatch_has_kernel_for_dispatch_key(qualified, "CPU"):
-            _library.impl(
-                name, own.get(name) or partial(aten.kernel, getattr(torch.ops._C, name).default, name), "CUDA"
-            )
+            _library.impl(name, partial(aten.kernel, getattr(torch.ops._C, name).default, name), "CUDA")
 
     import vllm._custom_ops  # noqa: F401  registers fakes of the ops that it finds, so it comes before any new one
 

@@ -1,7 +1,14 @@
-"""vLLM's elementwise kernels in torch, as CPU kernels of torch.ops._C, for its CUDA wheel. Its CPU wheel has them."""
+"""vLLM's elementwise kernels in torch, as CPU kernels of torch.ops._C.
+
+Its CUDA wheel lacks them. Those of its CPU wheel truncate to bf16 on a CPU without bf16 instructions; a GPU rounds.
+"""
+
+import warnings
 
 import torch
 import torch.nn.functional as F
+
+from emulated_gpu import HAS_CPU_WHEEL
 
 
 def rms_norm(out, x, weight, eps):
@@ -17,7 +24,7 @@ def fused_add_rms_norm(x, residual, weight, eps):
 def rotary_embedding(positions, query, key, head_size, cos_sin_cache, is_neox, rope_dim_offset=0, inverse=False):
     assert not rope_dim_offset and not inverse, "these have no stand-in"
     cos, sin = cos_sin_cache[positions.flatten(), None].float().chunk(2, -1)
-    for x in (query, key):
+    for x in (query,) if key is None else (query, key):  # a layer that reuses keys has none
         rotated = x.view(len(cos), -1, head_size)[..., : cos_sin_cache.size(-1)]
         first, second = rotated.chunk(2, -1) if is_neox else (rotated[..., 0::2], rotated[..., 1::2])
         new_first, new_second = first * cos - second * sin, second * cos + first * sin
@@ -48,4 +55,6 @@ _libraries = []
 def install():
     _libraries.append(library := torch.library.Library("_C", "FRAGMENT"))
     for schema, kernel in KERNELS.items():
-        library.impl(library.define(f"{schema} -> ()"), kernel, "CPU")
+        name = schema.partition("(")[0] if HAS_CPU_WHEEL else library.define(f"{schema} -> ()")
+        with warnings.catch_warnings(action="ignore"):  # that a kernel is overridden
+            library.impl(name, kernel, "CPU")
