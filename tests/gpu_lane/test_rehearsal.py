@@ -1,6 +1,6 @@
 """Configs whose first step fits a capped emulated GPU, and which run out of memory later, fail their rehearsal there.
 
-Each limit lies between the peaks of the first step and of the failing phase, in MiB.
+Each limit lies between the peaks of the first update and of the failing phase, in MiB.
 """
 
 import re
@@ -83,4 +83,4 @@ def test_a_weight_sync_beside_the_optimizer_state(megarl, wide):
 
 def test_a_checkpoint_that_widens_the_master_weights(megarl, wide):
     status, said = megarl("rehearse", 105, f"{FEW_TOKENS} model.path={wide} learner.precision_aware_optimizer=true")
-    assert status and "step 1/2" in said and "out of GPU memory in phase checkpoint," in said, said
+    assert status and "phase: update" in said and "out of GPU memory in phase checkpoint," in said, said
