@@ -304,6 +304,7 @@ def test_runs_write_exactly_the_documented_metrics_but_for_those_of_gpus(run_of)
     elsewhere = {"custom/NAME/NAME", "episode/constrained", "episode/forced", "alarms/zero_gradient", "time/scoring"}
     elsewhere |= {f"added/{name}" for name in ("groups", "samples", "correct", "skipped")}
     elsewhere |= {"prompts/retired", "prompts/skipped"}  # rollout/test_controller.py checks their values
+    elsewhere |= {"eval/maj@K", "eval/SET/maj@K"}  # need the math reward, as in samples/test_own_figures.py
     of_drafts = "engines/acceptance_length", "engines/break_even_length"
     assert {*unwritten(*runs)} == {*of_drafts, "memory/gpu_PHASE", "speed/mfu", *elsewhere}
     code = "".join(file.read_text() for file in Path(__file__).parents[2].glob("megarl/**/*.py"))
