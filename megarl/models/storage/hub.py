@@ -52,7 +52,20 @@ def download(
 
     Of processes that share a cache, one downloads and the others wait.
     """
-    from huggingface_hub import snapshot_download
+    from huggingface_hub import errors, snapshot_download
+
+    def snapshot(*, only_cached: bool = False) -> Path:
+        return Path(
+            snapshot_download(
+                repo, revision=commit, allow_patterns=patterns, ignore_patterns=OTHER, local_files_only=only_cached
+            )
+        )
+
+    def is_whole_in_cache() -> bool:
+        try:
+            return has_weights(snapshot(only_cached=True))
+        except errors.LocalEntryNotFoundError:
+            return False
 
     def has_weights(folder: Path) -> bool:
         return any(any(folder.glob(pattern)) for pattern in weight_files)
@@ -60,9 +73,9 @@ def download(
     repo, patterns = name.partition("@")[0], [*SMALL_FILES, *(weight_files if weights else ())]
     try:
         commit = resolve(name, "model")
-        is_large = weights and not has_weights(cache_folder(repo, "model") / "snapshots" / commit)
+        is_large = weights and not is_whole_in_cache()
         with _turn(repo, "model") if is_large else nullcontext():
-            folder = Path(snapshot_download(repo, revision=commit, allow_patterns=patterns, ignore_patterns=OTHER))
+            folder = snapshot()
             if weights and not has_weights(folder):
                 ask(repo, commit, "model")  # without the hub, the client returns what another program has left there
             before = cached_commit(name, "model")
