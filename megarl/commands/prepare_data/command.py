@@ -13,7 +13,8 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn, Ti
 from rich.table import Table
 
 from megarl.commands.help import HelpFormatter
-from megarl.commands.prepare_data.prepare import REASONS, Preparation, prepare
+from megarl.commands.prepare_data.preparation import Preparation
+from megarl.commands.prepare_data.prepare import REASONS, prepare
 from megarl.commands.prepare_data.prepared_rows import overrides_of
 from megarl.config import Config, DataConfig, load_config
 from megarl.config.mistakes import validated
