@@ -170,7 +170,7 @@ BUGS = {
     "a sync moves the embedding from under the graphs": Bug(
         "megarl.rollout.weight_sync.vllm_model:EngineModel._derive",
         "layer.quant_method.process_weights_after_loading(layer)",
-        "layer.weight.data = layer.weight.data.clone()",
+        "weight = self.model.model.embed_tokens.weight; weight.data = weight.data.clone()",
         "readme",
         "log-prob",
     ),
