@@ -105,12 +105,12 @@ SAMPLE += [
 ]
 ON_GPUS = "family=qwen3_moe,precision=bf16,layout=DP,evaluation=plain,monitoring=tracing,device=gpu,"
 SAMPLE.append(pytest.param(f"{ON_GPUS}interruption=SIGTERM_in_update,seed=3", marks=pytest.mark.full, id="on GPUs"))
-BALANCED = (  # every token has every expert, so the only gradient is the rounding error of the router's loss
+ONE_TOKEN = (  # whose responses all get the same score, or all make user_code:raising fail
     "family=qwen3_5_moe_text,precision=bf16,teacher=other_family,correction=rejection,experts=aux_loss,engines=two,"
     "evaluation=truncated,environment=scoring,data=no_answers,retention=best,checkpoint_format=per_rank,"
     "stage=other_settings,boundary=smallest,interruption=SIGTERM_in_update,seed=1739730014"
 )
-SAMPLE.append(pytest.param(BALANCED, marks=pytest.mark.full, id="balanced experts"))
+SAMPLE.append(pytest.param(ONE_TOKEN, marks=pytest.mark.full, id="no verdicts"))
 RARE = [5001034, 5001153, 5001338, 6002653, 6004133, 6005300]  # seeds with a refusal that one case in a thousand has
 
 
@@ -139,6 +139,17 @@ def test_a_generated_config_trains_correctly(case, tmp_path, cache):
         pytest.fail(describe(*reduced(trial, violation)), pytrace=False)
     if unexpected := [line for line in trial.unchecked if not re.search(may_be_unchecked(trial), line)]:
         pytest.fail(describe(trial, "unchecked: " + "\n  ".join(unexpected)), pytrace=False)
+
+
+@pytest.mark.full
+@pytest.mark.needs("bwrap")
+def test_a_run_is_correct_whose_only_gradient_is_the_rounding_error_of_balanced_experts(tmp_path, cache):
+    trial = Trial(Case.parse(ONE_TOKEN), tmp_path / "case", cache, until="oracle")
+    trial.settings.variants["environment"] = {"environment.name": "user_code:scored_turns"}
+    trial.run()
+    settings = trial.settings.stages()["whole"]
+    assert "all_experts" in settings["+policy"] and settings["rollout.max_response_tokens"] == 1
+    assert all(re.search(may_be_unchecked(trial), line) for line in trial.unchecked)
 
 
 @pytest.mark.full
