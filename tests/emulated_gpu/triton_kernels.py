@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from functools import partial
 from unittest.mock import patch
 
+import numpy as np
 import torch
 
 from emulated_gpu.device import access, count_bytes, host, launch, mapped, state, tensors
@@ -56,12 +57,34 @@ def _filled(launcher, reference, *args, **options):
 
 
 def install():
+    from triton.runtime.interpreter import GridExecutor
+
     from megarl.ops import kernels, reference
 
     for name in NAMES:
         setattr(kernels, f"{name}_kernel", Kernel(name, getattr(kernels, f"{name}_kernel")))
         setattr(kernels, name, partial(_filled, getattr(kernels, name), getattr(reference, name)))
     _without_cycles()
+    _with_fast_sort()
+    if not state.values:  # at a model's real shapes, interpreting Megatron's kernels would take hours
+        GridExecutor.__call__ = lambda *_, **__: None
+
+
+def _with_fast_sort():
+    """tl.sort reduces with xor, which Triton's interpreter computes an element at a time."""
+    import triton.language as tl
+    from triton.runtime.interpreter import ReduceOps
+
+    generic = ReduceOps.generic_reduce
+
+    def reduce(self, inputs):
+        if self.combine_fn != tl.standard._xor_combine:
+            return generic(self, inputs)
+        (values,) = inputs
+        reduced = np.bitwise_xor.reduce(values.handle.data, axis=self.axis, keepdims=self.keep_dims)
+        return self.to_tensor(reduced, values.dtype)
+
+    ReduceOps.generic_reduce = reduce
 
 
 def _without_cycles():
