@@ -12,12 +12,11 @@ import torch.distributed as dist
 from emulated_gpu import apex
 from emulated_gpu.device import host, launch
 from megatron.core.distributed import DistributedDataParallel, finalize_model_grads
-from megatron.core.extensions.transformer_engine import te_general_gemm
-from megatron.core.fusions import fused_cross_entropy
-from megatron.core.models.common.language_module import language_module
+from megatron.core.extensions import transformer_engine
 from megatron.core.models.gpt import experimental_attention_variant_module_specs as hybrid_specs
 from megatron.core.models.gpt.gpt_layer_specs import get_gpt_decoder_block_spec
 from megatron.core.models.gpt.gpt_model import GPTModel
+from megatron.core.ops.loss import fused_cross_entropy
 from megatron.core.optimizer import get_megatron_optimizer
 from megatron.core.packed_seq_params import PackedSeqParams
 from megatron.core.pipeline_parallel import get_forward_backward_func
@@ -34,7 +33,7 @@ OF_EXPERTS = "moe_grouped_gemm moe_permute_fusion moe_router_fusion"
 
 
 def fuse_cross_entropy():
-    """Each compiled function of Megatron's fused cross-entropy as one kernel, which touches its operands once."""
+    """Each step of Megatron's fused cross-entropy as one kernel, which touches its operands once: a lower bound."""
 
     def kernel(inputs, *results):
         launch("cross-entropy", inputs, results)
@@ -101,9 +100,9 @@ class Stock:
 
     def __init__(self, config, mesh, loss):
         apex.install()
-        moe_utils.te_general_gemm = te_general_gemm
+        moe_utils.te_general_gemm = transformer_engine.te_general_gemm
         moe_utils.fused_topk_with_score_function = lambda logits, topk, **_: TopK.apply(logits, topk)
-        language_module.te_parallel_cross_entropy = TeCrossEntropy.apply
+        transformer_engine.te_parallel_cross_entropy = lambda *args, **_: TeCrossEntropy.apply(*args)
         fuse_cross_entropy()
         hf_config = read_hf_config(config.model.path)
         arch, ours = architecture(hf_config), transformer_config(hf_config, config.learner, config.model.precision)

@@ -79,8 +79,10 @@ def stock_work(config, rank, ends, loss, total=MICRO_BATCHES):
     from megarl.learner.mesh import Mesh
 
     full_size.join_alone(rank, config.learner.world_size)
-    stock = Stock(config, Mesh(config.learner), loss)
-    return counted(lambda micro_batches: lambda: stock.update([ends] * micro_batches), total)
+    stock = Stock(config, mesh := Mesh(config.learner), loss)
+    counts = counted(lambda micro_batches: lambda: stock.update([ends] * micro_batches), total)
+    assert counts["launches"].get("cross-entropy") or not mesh.is_last_stage, "Megatron bypasses the loss's stand-in"
+    return counts
 
 
 def by_kernel(case, te_loss=False):
