@@ -190,7 +190,10 @@ class RowImages:
 
 def unread_column(row: Row) -> str | None:
     """Return the column in which a row seems to have images. One called `image` may also name a container."""
-    return next((name for name in COLUMNS if row.get(name) and _looks_like_image(row[name])), None)
+    for name in COLUMNS:
+        if name in row and row[name] and _looks_like_image(row[name]):
+            return name
+    return None
 
 
 def check_places(where: str, problem: Problem) -> None:

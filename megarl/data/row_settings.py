@@ -18,8 +18,8 @@ _RESERVED |= {"tokenize", "strftime_now", "return_assistant_tokens_mask"}
 
 def with_row_settings(data: DataConfig, layout: Layout, row: Row, problem: Problem) -> tuple[Problem, set[str]]:
     """Return the problem with the row's settings, and the folded names of the columns that it is made of."""
-    used = {folded(column) for column in layout.columns}
-    names = {folded(name) for name in row} - used
+    used = set(layout.folded_columns)
+    names = set(map(folded, row)) - used
     if problem.tools:
         used |= {"tools", "functions"}
     if KWARGS in names and has(row, KWARGS):

@@ -171,12 +171,13 @@ class Answerable:
     def _find_unused(self, where: str, problem: Problem, used: Collection[str]) -> None:
         """Count the columns that are named like a part of a prompt, are not `used`, and don't just repeat it."""
         for column, value in problem.row.items():
-            name = folded(column)
+            if (name := folded(column)) in used:
+                continue
             if self._is_sft:
                 is_part = bool(_PROMPT_PART.fullmatch(name))
             else:
                 is_part = bool(self._terms & MATH) and name in (*CONTEXTS, "input") and isinstance(value, str)
-            if name in used or not (is_part or name in _SETTINGS) or is_placed(self._data, [column]):
+            if not (is_part or name in _SETTINGS) or is_placed(self._data, [column]):
                 continue
             value = decoded(value)
             while value and isinstance(value, list | dict):  # its first text stands for all
