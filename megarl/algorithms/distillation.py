@@ -3,6 +3,8 @@
 import torch
 from torch import Tensor
 
+from megarl.ops.rules import LOG_RATIO_LIMIT, kl_estimate
+
 LEAST_REST = 1e-6  # a probability that float32 can still tell from 0 beside the others
 
 
@@ -20,7 +22,14 @@ def top_k_kl(logprobs: Tensor, teacher: Tensor) -> Tensor:
     own, other = (torch.where(is_listed, values, 0.0) for values in (logprobs, teacher))
     shares = own.exp() * is_listed
     rest, of_teacher = ((1 - part.sum(-1)).clamp(min=LEAST_REST) for part in (shares, teacher.exp()))
-    return (shares * (own - other)).sum(-1) + rest * (rest.log() - of_teacher.log())
+    return _kl_terms(own, other).sum(-1) + _kl_terms(rest.log(), of_teacher.log())
+
+
+def _kl_terms(own: Tensor, other: Tensor) -> Tensor:
+    """Return p log(p / q) + q - p from log p and log q. These terms are never negative, and sum to the KL."""
+    k3, _ = kl_estimate(own, other, LOG_RATIO_LIMIT, "k3")
+    beyond_limit = other.exp() + own.exp() * (own - other - 1)
+    return torch.where(other - own > LOG_RATIO_LIMIT, beyond_limit, own.exp() * k3)
 
 
 def within_grammar(ids: Tensor, teacher: Tensor, rows: Tensor, table: Tensor) -> Tensor:

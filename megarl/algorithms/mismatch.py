@@ -63,7 +63,7 @@ def add_mismatch(sums: Sums, logprobs: Tensor, rollout_logprobs: Tensor, mask: T
     log_ratio = logprobs[response].double() - rollout_logprobs[response].double()
     sums.add("mismatch/difference", log_ratio.abs(), quantiles=True)
     sums.add("mismatch/log_ratio", log_ratio, log_weights=True)
-    sums.add("mismatch/k3", log_ratio.exp() - 1 - log_ratio)
+    sums.add("mismatch/k3", log_ratio.expm1() - log_ratio)
 
 
 def mismatch_metrics(sums: Sums) -> Metrics:

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from megarl.ops.implementation import implementation
 from megarl.ops.reference import soft_cap_slope, soft_capped
-from megarl.ops.sampling_masks import Bitmasks, Entries, masking
+from megarl.ops.sampling_masks import Bitmasks, Entries, KeptRows, SamplingMasks
 from megarl.ops.transfer import upload
 from megarl.ops.tuning import tile
 
@@ -50,11 +50,11 @@ def linear_logprob(
         temperature: applied here and nowhere else in the trainer.
         logits_dtype: the dtype to which the logits are rounded. float32 keeps them as exact as the GEMM, whatever the
             weight's dtype; bfloat16 is faster and costs a few hundredths of a nat.
-        support: sampling masks, as i64[N] rows and i64[N] global token ids, on the CPU. A row's distribution is
-            renormalised over its ids, which include its target. `keep` must then be on the CPU too.
-        allowed: grammar masks, which renormalise likewise and are on the CPU too, as i64[T] row indices and a table
-            u8[M, V / 8] with a bit for each token id. The table's first row allows all ids. Grammar masks are not
-            needed with `support`, because sampling masks lie within them.
+        support: sampling masks, as i64[N] rows and i64[N] global token ids, on the CPU, in the order of the rows. A
+            row's log-prob is renormalised over its ids, which include its target. Its entropy is not, so that a bonus
+            can raise a token that was cut. `keep` must then be on the CPU too.
+        allowed: grammar masks, which renormalise both results, on the CPU too: i64[T] row indices and a table
+            u8[M, V / 8] with a bit for each token id. The table's first row allows all ids.
         soft_cap: the logits become soft_cap * tanh(logits / soft_cap), before temperature and masks apply.
 
     All GEMMs of the forward pass have the same shape. So a token's log-prob does not depend on the other tokens, as
@@ -89,13 +89,16 @@ def listed_logprobs(
     listed: Tensor | None = None,
     allowed: tuple[Tensor, Tensor] | None = None,
     soft_cap: float | None = None,
+    entropy_of_kept: bool = False,
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Return (the targets' log-probs f32[T], entropies f32[T], the log-probs of each row's `listed` tokens f32[T, K]).
 
     The distribution is softmax(hidden @ weight.T / temperature), and all results are differentiable. `listed` holds
-    global token ids, i64[T, K], on the CPU, and `keep` must then be on the CPU too. Without `listed`, K is 0. The other
-    arguments are those of `linear_logprob`.
+    global token ids, i64[T, K], on the CPU, and `keep` must then be on the CPU too. Without `listed`, K is 0. With
+    `entropy_of_kept`, the entropies too are renormalised over `support`, and have no gradient. The other arguments are
+    those of `linear_logprob`.
     """
+    assert support is None or listed is None, "listed tokens are not renormalised"
     shard = VocabularySlice(len(weight), tp_group, vocab_size)
     listed_count = 0 if listed is None else listed.size(1)
     sampling_masks = Entries(support, keep, shard.start, shard.valid) if support else None
@@ -106,9 +109,11 @@ def listed_logprobs(
         listed_entries = Entries((listed_rows, listed.flatten()), keep, shard.start, shard.valid)
     scaling = (1.0 / temperature, soft_cap)
     masks = (sampling_masks, grammar_masks)
-    logprob, entropy, relative_logprobs = _LinearLogprob.apply(
+    logprob, entropy, kept_entropy, relative_logprobs = _LinearLogprob.apply(
         hidden, weight, targets, keep, shard, scaling, logits_dtype, masks, listed_entries, listed_count
     )
+    if entropy_of_kept:
+        entropy = kept_entropy
     if not listed_count:
         return logprob, entropy, relative_logprobs  # f32[T, 0]
     return logprob, entropy, logprob[:, None] + relative_logprobs
@@ -136,6 +141,17 @@ class VocabularySlice:
             dist.all_gather(list(gathered), stats.contiguous(), group=self.group)
         return implementation(stats).merge_stats(gathered, inv_temperature)
 
+    def merge_with_kept(
+        self, stats: Tensor, masks: SamplingMasks | None, table: Tensor | None, inv_temperature: float
+    ) -> tuple[Tensor, Tensor]:
+        """`merge` this rank's statistics; return those of (all tokens, the tokens in the sampling masks' `table`)."""
+        if masks is None or table is None:
+            merged = self.merge(stats, inv_temperature)
+            return merged, merged
+        kept_stats = masks.stats(table, stats, inv_temperature)
+        merged = self.merge(torch.cat([stats, kept_stats]), inv_temperature)
+        return merged[: len(stats)], merged[len(stats) :]
+
     def sum(self, values: Tensor) -> Tensor:
         """Sum the values over the tensor-parallel ranks with an in-place all-reduce, and return them."""
         if self.size > 1:
@@ -146,13 +162,14 @@ class VocabularySlice:
 class _LinearLogprob(torch.autograd.Function):
     """The autograd function of `listed_logprobs`, which computes the logits tile by tile in both passes.
 
-    Its third result is the listed tokens' log-probs minus the target's, because this difference is linear in the
+    Its last result is the listed tokens' log-probs minus the target's, because this difference is linear in the
     soft-capped logits.
     """
 
     @staticmethod
     def forward(ctx: Any, hidden, weight, targets, keep, shard, scaling, logits_dtype, masks, listed, listed_count):  # type: ignore[no-untyped-def]
-        """Return (the targets' log-probs f[T], entropies f[T], listed tokens' log-probs minus the target's f[T, K]).
+        """Return the targets' log-probs, the entropies of all and of the kept tokens, f[T] each, and the listed tokens'
+        log-probs minus the target's, f[T, K].
 
         The logits hidden @ weight.T are computed one tile at a time and are not saved for the backward pass. Their
         statistics are merged over the tensor-parallel ranks. Rows where `keep` is False are 0 in all results.
@@ -170,23 +187,34 @@ class _LinearLogprob(torch.autograd.Function):
         column_slices = list(cuts(shard.valid, width)) or [slice(0, 0)]
         stats = torch.empty(len(column_slices), len(kept_hidden), 4, dtype=accumulation_dtype, device=hidden.device)
         buffer = _tile_buffer(height, min(width, shard.valid), logits_dtype, hidden.device)
-        apply_mask = masking(masks[0], masks[1], height, width, hidden.device)
+        support, grammar_masks = masks
+        sampling_masks = SamplingMasks(support, (height, width), hidden.device, soft_cap) if support else None
+        table = sampling_masks.new_table(len(kept_hidden), buffer) if sampling_masks else None
         find_listed = listed.tile_lookup(height, width, hidden.device) if listed else None
-        listed_values = stats.new_zeros(len(hidden), listed_count)  # first soft-capped logits, then the third result
+        listed_values = stats.new_zeros(len(hidden), listed_count)  # first soft-capped logits, then the last result
         for tile_rows in cuts(len(kept_hidden), height):
             tile_hidden = _pad_rows(kept_hidden[tile_rows], height)
             tile_targets = _pad_rows(kept_targets[tile_rows], height)
             tile_stats = []
             for columns in column_slices:
-                logits = apply_mask(linear_logits(tile_hidden, weight[columns], buffer), tile_rows.start, columns.start)
+                logits = linear_logits(tile_hidden, weight[columns], buffer)
+                if grammar_masks:
+                    grammar_masks.apply(logits, tile_rows.start, columns.start)
+                if sampling_masks and table is not None:
+                    sampling_masks.collect(table[tile_rows], logits, tile_rows.start, columns.start)
                 first_id = shard.start + columns.start
                 tile_stats.append(ops.logit_stats(logits, tile_targets, first_id, inv_temperature, soft_cap=soft_cap))
                 if find_listed:
                     tile_index, listed_index = find_listed(tile_rows.start, columns.start)
                     listed_values.view(-1)[listed_index] = soft_capped(logits[tile_index], soft_cap).to(stats.dtype)
             stats[:, tile_rows] = torch.stack(tile_stats)[:, : tile_rows.stop - tile_rows.start]
-        merged = shard.merge(ops.merge_stats(stats, inv_temperature), inv_temperature)
+        shard_stats = ops.merge_stats(stats, inv_temperature)
+        merged, kept_stats = shard.merge_with_kept(shard_stats, sampling_masks, table, inv_temperature)
         logprob, entropy, log_sum = ops.normalise(merged, inv_temperature)
+        kept_entropy = entropy
+        if sampling_masks:
+            logprob, kept_entropy, kept_log_sum = ops.normalise(kept_stats, inv_temperature)
+            ctx.kept_softmax = kept_stats[:, 0].clone(), kept_log_sum
         if find_listed:  # a log-prob is (logit - the largest logit) / temperature - log_sum
             relative_logprobs = (_select_rows(shard.sum(listed_values), rows) - merged[:, :1]) * inv_temperature
             relative_logprobs = relative_logprobs - (log_sum + logprob)[:, None]
@@ -200,10 +228,12 @@ class _LinearLogprob(torch.autograd.Function):
         ctx.logits_dtype = logits_dtype
         ctx.masks = masks
         ctx.set_materialize_grads(False)
-        return spread(logprob, rows, len(hidden)), spread(entropy, rows, len(hidden)), listed_values
+        kept_entropy = spread(kept_entropy.clone(), rows, len(hidden))
+        ctx.mark_non_differentiable(kept_entropy)
+        return spread(logprob, rows, len(hidden)), spread(entropy, rows, len(hidden)), kept_entropy, listed_values
 
     @staticmethod
-    def backward(ctx: Any, grad_logprob, grad_entropy, grad_listed):  # type: ignore[no-untyped-def]
+    def backward(ctx: Any, grad_logprob, grad_entropy, _, grad_listed):  # type: ignore[no-untyped-def]
         """Recompute the logits tile by tile, and return the gradients of the hidden states and the output weight.
 
         The hidden states' gradient is summed over the tensor-parallel ranks. If the weight has a `main_grad`, the
@@ -225,18 +255,30 @@ class _LinearLogprob(torch.autograd.Function):
         buffer = _tile_buffer(min(height, len(kept_hidden)), min(width, shard.valid), ctx.logits_dtype, hidden.device)
         # The GEMMs of the backward pass take the logits' gradient in the hidden states' dtype.
         grad_buffer = buffer if buffer.dtype == hidden.dtype else torch.empty_like(buffer, dtype=hidden.dtype)
-        apply_mask = masking(ctx.masks[0], ctx.masks[1], height, width, hidden.device)
+        support, grammar_masks = ctx.masks
+        sampling_masks = None
+        if support:  # the log-probs' gradient then reaches only the kept logits, and is added after `logit_grad`
+            sampling_masks = SamplingMasks(support, (height, width), hidden.device, ctx.soft_cap)
+            kept_rows = KeptRows(kept_targets, *ctx.kept_softmax, grad_logprob)
+            grad_logprob = torch.zeros_like(grad_logprob)
         find_listed = None
         if grad_listed is not None and ctx.listed:
             find_listed = ctx.listed.tile_lookup(height, width, hidden.device)
-            # These are the third result's gradients with respect to the soft-capped logits.
+            # These are the last result's gradients with respect to the soft-capped logits.
             grad_capped_listed = (grad_listed * ctx.inv_temperature).flatten()
             grad_capped_target = -_select_rows(grad_listed, rows).sum(1) * ctx.inv_temperature
         for columns in cuts(shard.valid, width):
             for tile_rows in cuts(len(kept_hidden), height):
                 tile_hidden = kept_hidden[tile_rows]
-                logits = apply_mask(linear_logits(tile_hidden, weight[columns], buffer), tile_rows.start, columns.start)
-                if find_listed:  # this comes before `logit_grad`, which may overwrite the logits
+                logits = linear_logits(tile_hidden, weight[columns], buffer)
+                if grammar_masks:
+                    grammar_masks.apply(logits, tile_rows.start, columns.start)
+                if sampling_masks:  # this comes before `logit_grad`, which may overwrite the logits
+                    place = tile_rows.start, columns.start, shard.start + columns.start
+                    kept_index, kept_term = sampling_masks.gradient(
+                        logits, *place, kept_rows.select(tile_rows), ctx.inv_temperature
+                    )
+                if find_listed:
                     tile_index, listed_index = find_listed(tile_rows.start, columns.start)
                     listed_term = grad_capped_listed[listed_index] * soft_cap_slope(logits[tile_index], ctx.soft_cap)
                     target_column = kept_targets[tile_rows] - shard.start - columns.start
@@ -259,6 +301,8 @@ class _LinearLogprob(torch.autograd.Function):
                     grad_buffer[: len(logits), : logits.size(1)],
                     soft_cap=ctx.soft_cap,
                 )
+                if sampling_masks:
+                    grad_logits[kept_index] += kept_term
                 if find_listed:
                     grad_logits.index_put_(tile_index, listed_term.to(grad_logits.dtype), accumulate=True)
                     grad_logits.scatter_add_(1, target_column, target_term.to(grad_logits.dtype))

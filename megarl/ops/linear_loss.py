@@ -6,7 +6,7 @@ bitwise equal log-probs.
 """
 
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -14,12 +14,20 @@ from torch import Tensor
 
 from megarl.ops.implementation import implementation
 from megarl.ops.linear import VocabularySlice, add_product, cuts, linear_logits, spread
-from megarl.ops.sampling_masks import Bitmasks, Entries, Mask, masking
+from megarl.ops.sampling_masks import Bitmasks, Entries, KeptRows, SamplingMasks
 from megarl.ops.transfer import upload
 from megarl.ops.tuning import tile, whole_rows
 
 # Takes a tile's log-probs, its entropies, and its slice of the kept tokens. Returns the sum of those tokens' losses.
 TileLoss = Callable[[Tensor, Tensor, slice], Tensor]
+
+
+class _KeptGradient(NamedTuple):
+    """The gradient of the logits that the sampling masks keep in one block of a tile."""
+
+    block: Tensor  # a view of the tile's gradient
+    places: tuple[Tensor, ...]  # (rows, columns) in the block
+    values: Tensor
 
 
 def linear_loss(
@@ -55,9 +63,11 @@ def linear_loss(
     shard = VocabularySlice(len(weight), tp_group, vocab_size)
     device = hidden.device
     height, width = tile("forward", device)
-    sampling_masks = Entries(support, keep, shard.start, shard.valid) if support else None
+    sampling_masks = None
+    if support:
+        entries = Entries(support, keep, shard.start, shard.valid)
+        sampling_masks = SamplingMasks(entries, (height, width), device, soft_cap)
     grammar_masks = Bitmasks(allowed, keep, shard.start, device) if allowed else None
-    apply_mask = masking(sampling_masks, grammar_masks, height, width, device)
     rows = torch.arange(len(hidden), device="cpu") if keep is None else keep.nonzero().flatten()
     kept_count = len(rows)
     rows = upload(torch.cat([rows, rows.new_zeros(-kept_count % height)]), device)  # padded to whole blocks
@@ -74,14 +84,21 @@ def linear_loss(
     empty = torch.empty(0, dtype=logits.accumulation_dtype, device=device)  # lets torch.cat work if no token is kept
     logprobs, entropies, losses = [empty], [empty], [empty]
     for tile_rows in cuts(kept_count, tile_height):
-        stats = logits.fill(kept_hidden, kept_targets, tile_rows, apply_mask)
+        stats, kept_stats = logits.fill(kept_hidden, kept_targets, tile_rows, grammar_masks, sampling_masks)
         logprob, entropy, log_sum = logits.ops.normalise(stats, logits.inv_temperature)
+        if sampling_masks:
+            logprob, _, kept_log_sum = logits.ops.normalise(kept_stats, logits.inv_temperature)
         leaves = logprob.detach().requires_grad_(), entropy.detach().requires_grad_()
         tile_loss = loss(*leaves, tile_rows)
         grad_logprob, grad_entropy = torch.autograd.grad(tile_loss, leaves, scale, allow_unused=True)
         grad_logprob = torch.zeros_like(logprob) if grad_logprob is None else grad_logprob
+        kept_terms = []
+        if sampling_masks:  # the log-probs' gradient then reaches only the kept logits
+            kept_rows = KeptRows(kept_targets[tile_rows], kept_stats[:, 0], kept_log_sum, grad_logprob)
+            kept_terms = logits.kept_gradients(sampling_masks, tile_rows, kept_rows)
+            grad_logprob = torch.zeros_like(grad_logprob)
         token_inputs = kept_targets[tile_rows], stats[:, 0].contiguous(), log_sum, entropy, grad_logprob, grad_entropy
-        logits.backward(token_inputs, kept_hidden[tile_rows], grad_weight)
+        logits.backward(token_inputs, kept_terms, kept_hidden[tile_rows], grad_weight)
         logprobs.append(logprob)
         entropies.append(entropy)
         losses.append(tile_loss.detach()[None])
@@ -129,31 +146,61 @@ class _Tile:
         self.logits = buffer[:, self.logits_offset :]
         self.grad = buffer.view(weight.dtype)
 
-    def fill(self, hidden: Tensor, targets: Tensor, tile_rows: slice, apply_mask: Mask) -> Tensor:
-        """Fill the tile with the masked logits of hidden[tile_rows], and return their softmax statistics, f[rows, 4].
+    def fill(
+        self,
+        hidden: Tensor,
+        targets: Tensor,
+        tile_rows: slice,
+        grammar_masks: Bitmasks | None,
+        sampling_masks: SamplingMasks | None,
+    ) -> tuple[Tensor, Tensor]:
+        """Fill the tile with the logits of hidden[tile_rows]; return the softmax statistics of (all, the kept) tokens.
 
-        The statistics are merged over the tensor-parallel ranks by an all-gather, so they cover the whole vocabulary.
+        Both are f[rows, 4], and are merged over the tensor-parallel ranks by an all-gather.
         """
         column_slices = list(cuts(self.shard.valid, self.width)) or [slice(0, 0)]
+        table = sampling_masks.new_table(tile_rows.stop - tile_rows.start, self.logits) if sampling_masks else None
         stats = []
         for columns in column_slices:
             for first_row in range(tile_rows.start, tile_rows.stop, self.height):
                 rows = slice(first_row, first_row + self.height)
-                buffer = self.logits[first_row - tile_rows.start :, columns]
-                block = apply_mask(linear_logits(hidden[rows], self.weight[columns], buffer), first_row, columns.start)
+                row_in_tile = first_row - tile_rows.start
+                block = linear_logits(hidden[rows], self.weight[columns], self.logits[row_in_tile:, columns])
+                if grammar_masks:
+                    grammar_masks.apply(block, first_row, columns.start)
+                if sampling_masks and table is not None:
+                    sampling_masks.collect(table[row_in_tile:], block, first_row, columns.start)
                 first_id = self.shard.start + columns.start
                 block_stats = self.ops.logit_stats(
                     block, targets[rows], first_id, self.inv_temperature, soft_cap=self.soft_cap
                 )
                 stats.append(block_stats[: tile_rows.stop - first_row])
         shard_stats = self.ops.merge_stats(torch.cat(stats).view(len(column_slices), -1, 4), self.inv_temperature)
-        return self.shard.merge(shard_stats, self.inv_temperature)
+        return self.shard.merge_with_kept(shard_stats, sampling_masks, table, self.inv_temperature)
 
-    def backward(self, token_inputs: tuple[Tensor | None, ...], hidden: Tensor, grad_weight: Tensor | None) -> None:
+    def kept_gradients(self, masks: SamplingMasks, tile_rows: slice, kept_rows: KeptRows) -> list[_KeptGradient]:
+        """Return the gradient of each block's kept logits. This must come before `backward` overwrites the logits."""
+        gradients = []
+        for columns in cuts(self.shard.valid, self.width):
+            for rows in cuts(tile_rows.stop - tile_rows.start, self.height):
+                place = tile_rows.start + rows.start, columns.start, self.shard.start + columns.start
+                logits = self.logits[rows, columns]
+                places, values = masks.gradient(logits, *place, kept_rows.select(rows), self.inv_temperature)
+                gradients.append(_KeptGradient(self.grad[rows, columns], places, values))
+        return gradients
+
+    def backward(
+        self,
+        token_inputs: tuple[Tensor | None, ...],
+        kept_terms: list[_KeptGradient],
+        hidden: Tensor,
+        grad_weight: Tensor | None,
+    ) -> None:
         """Replace the tile's logits by their gradient, and backpropagate it through the output layer.
 
         The weight's gradient is added to `grad_weight`, unless that is None. `hidden`, the tile's hidden states, is
-        overwritten with this rank's part of their gradient. `token_inputs` are the per-token arguments of `logit_grad`.
+        overwritten with this rank's part of their gradient. `token_inputs` are the per-token arguments of `logit_grad`,
+        to whose result the `kept_terms` are added.
         """
         logits = self.logits[: len(hidden)]
         grad_logits = self.grad[: len(hidden)]
@@ -164,6 +211,8 @@ class _Tile:
             self.ops.logit_grad(
                 logits[:, columns], *token_inputs, first_id, self.inv_temperature, out, soft_cap=self.soft_cap
             )
+        for term in kept_terms:
+            term.block[term.places] += term.values
         _, width = tile("backward", hidden.device)
         if hidden.is_cuda and hidden.dtype != self.accumulation_dtype:
             # Tensor cores take whole rows in one GEMM, except for an unaligned remainder.

@@ -121,4 +121,9 @@ def kl_estimate(logprob, ref_logprob, log_ratio_limit, ESTIMATOR):
     held = inverse > log_ratio_limit
     inverse = xp.where(held, log_ratio_limit, inverse)
     ratio = xp.exp(inverse)
-    return ratio - inverse - 1, xp.where(held, 0.0, 1 - ratio)
+    # Near 0, exp(x) - x - 1 is all rounding error, and Triton has no expm1. There, its series is exact to 1e-12.
+    is_small = xp.abs(inverse) < 0.1
+    x = xp.where(is_small, inverse, 0.0)
+    series = x * x / 2 * (1 + x / 3 * (1 + x / 4 * (1 + x / 5 * (1 + x / 6 * (1 + x / 7 * (1 + x / 8))))))
+    value = xp.where(is_small, series, ratio - inverse - 1)
+    return value, xp.where(is_small, -(series + x), xp.where(held, 0.0, 1 - ratio))

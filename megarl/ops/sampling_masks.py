@@ -1,15 +1,17 @@
-"""Listed tokens of each row in `linear_logprob`'s tiles: sampling and grammar masks, outside of which the logits become
--inf, and tokens whose log-probs are wanted."""
+"""Listed tokens of each row in `linear_logprob`'s tiles: grammar masks, outside of which the logits become -inf,
+sampling masks, over which log-probs are renormalised, and tokens whose log-probs are wanted."""
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from megarl.ops.implementation import implementation
+from megarl.ops.reference import soft_cap_slope, soft_capped
 from megarl.ops.transfer import upload
 
-Mask = Callable[[Tensor, int, int], Tensor]  # (a tile, its first row, its first column) -> the tile, masked in place
 Find = Callable[[int, int], tuple[tuple[Tensor, ...], Tensor]]  # a tile's corner -> its entries' index, their numbers
 
 
@@ -21,6 +23,11 @@ class Entries:
         self._rows, self._ids = (values.numpy() for values in entries)
         self._keep = np.ones(self._rows.max(initial=0) + 1, bool) if keep is None else keep.numpy()
         self._start, self._columns = start, columns
+
+    def places_in_rows(self) -> np.ndarray:
+        """Return i32[N]: how many entries of its row come before each entry. The rows must be in ascending order."""
+        sizes = np.bincount(self._rows).astype(np.int32)
+        return np.arange(len(self._rows), dtype=np.int32) - np.repeat(sizes.cumsum(dtype=np.int32) - sizes, sizes)
 
     def tile_lookup(self, height: int, width: int, device: torch.device) -> Find:
         # There can be millions of entries. So the arithmetic is done once per row and id, and the tiles' numbers get
@@ -65,16 +72,56 @@ class Bitmasks:
             logits[: len(is_cut)].masked_fill_(is_cut, -torch.inf)
 
 
-def masking(support: Entries | None, allowed: Bitmasks | None, height: int, width: int, device: torch.device) -> Mask:
-    find = support.tile_lookup(height, width, device) if support else None
+class KeptRows(NamedTuple):
+    """What the gradient of some rows' renormalised log-probs needs; each is [rows]."""
 
-    def mask(logits: Tensor, row: int, column: int) -> Tensor:
-        if find:  # top-k and top-p chose among what a grammar had left
-            index, _ = find(row, column)
-            kept = logits[index]
-            logits.fill_(-torch.inf).index_put_(index, kept)
-        elif allowed:
-            allowed.apply(logits, row, column)
-        return logits
+    targets: Tensor
+    max_logit: Tensor  # of the kept tokens
+    log_sum: Tensor  # likewise
+    grad_logprob: Tensor
 
-    return mask
+    def select(self, rows: slice) -> KeptRows:
+        return KeptRows(*(values[rows] for values in self))
+
+
+class SamplingMasks:
+    """The softmax over the tokens that top-p and top-k kept, for the blocks of one pass over the logits.
+
+    The logits stay as they are, because the entropy is that of all tokens. The kept ones are copied to a narrow table,
+    in the order of their row's mask, so that a row's statistics depend on nothing else.
+    """
+
+    def __init__(self, entries: Entries, block: tuple[int, int], device: torch.device, soft_cap: float | None) -> None:
+        self._find = entries.tile_lookup(*block, device)
+        self._soft_cap = soft_cap
+        places = entries.places_in_rows()
+        self._places = upload(torch.from_numpy(places), device)
+        self._width = (int(places.max(initial=0)) // 64 + 1) * 64  # whole vectors, whose sums ignore the padding
+
+    def new_table(self, rows: int, like: Tensor) -> Tensor:
+        """Return a table without any kept logit, in the dtype of the logits `like`."""
+        return like.new_full((rows, self._width), -torch.inf)
+
+    def collect(self, table: Tensor, logits: Tensor, row: int, column: int) -> None:
+        """Copy the kept logits of the block at (row, column) to `table`, whose first row is the block's."""
+        (rows, columns), numbers = self._find(row, column)
+        table[rows, self._places[numbers].long()] = logits[rows, columns]
+
+    def stats(self, table: Tensor, whole_stats: Tensor, inv_temperature: float) -> Tensor:
+        """Return f[rows, 4]: the `logit_stats` of the kept tokens, given those of all tokens of this rank's shard."""
+        nowhere = torch.full((len(table),), -1, device=table.device)
+        stats = implementation(table).logit_stats(table, nowhere, 0, inv_temperature, soft_cap=self._soft_cap)
+        stats[:, 3] = whole_stats[:, 3]  # the target's logit
+        return stats
+
+    def gradient(
+        self, logits: Tensor, row: int, column: int, first_id: int, of_rows: KeptRows, inv_temperature: float
+    ) -> tuple[tuple[Tensor, ...], Tensor]:
+        """Return (the kept logits' index in the block at (row, column), their gradient by way of the log-probs)."""
+        (rows, columns), _ = self._find(row, column)
+        kept = logits[rows, columns]
+        shifted = soft_capped(kept, self._soft_cap) - of_rows.max_logit[rows]
+        probabilities = (shifted * inv_temperature - of_rows.log_sum[rows]).exp()
+        is_target = columns + first_id == of_rows.targets[rows]
+        by_scaled = of_rows.grad_logprob[rows] * (is_target.to(probabilities.dtype) - probabilities)
+        return (rows, columns), by_scaled * (inv_temperature * soft_cap_slope(kept, self._soft_cap))

@@ -618,7 +618,7 @@ MUTATIONS = [
         "log_ratio.clamp(max=LOG_RATIO_LIMIT).exp()",
         "log_ratio.clamp(max=LOG_RATIO_LIMIT).exp().detach()",
     ),
-    Mutation("k3: sign of the log-ratio", "ops/rules.py", "return ratio - inverse - 1", "return ratio + inverse - 1"),
+    Mutation("k3: sign of the log-ratio", "ops/rules.py", "series, ratio - inverse - 1", "series, ratio + inverse - 1"),
     Mutation("k3: log-ratio upside down", "ops/rules.py", "inverse = -log_ratio\n", "inverse = log_ratio\n"),
     Mutation("k3: gradient's sign", "ops/rules.py", "xp.where(held, 0.0, 1 - ratio)", "xp.where(held, 0.0, ratio - 1)"),
     Mutation(
@@ -637,8 +637,8 @@ MUTATIONS = [
     Mutation(
         "k3: clamped far above the reference",
         "ops/rules.py",
-        "return ratio - inverse - 1",
-        "return ratio - xp.where(inverse < -log_ratio_limit, -log_ratio_limit, inverse) - 1",
+        "series, ratio - inverse - 1",
+        "series, ratio - xp.where(inverse < -log_ratio_limit, -log_ratio_limit, inverse) - 1",
     ),
     Mutation("entropy punished", "ops/reference.py", "loss - rule.entropy_coef", "loss + rule.entropy_coef"),
     Mutation("entropy's gradient punishes", "ops/epilogue.py", "else -rule.entropy_coef", "else rule.entropy_coef"),

@@ -448,6 +448,6 @@ def test_under_sampling_masks_on_policy_ratios_are_1_and_an_evaluation_has_its_o
     rows = rows_of(run_of(name) / "metrics.jsonl")
     steps = [row for row in rows if "ratio/max" in row]
     assert steps and all(row["mismatch/max"] < 1e-4 and abs(row["ratio/max"] - 1) < 1e-4 for row in steps)
-    assert (
-        name == "top_k" or rows[0]["eval/mismatch/max"] < 1e-4 and rows[0]["eval/entropy"] > rows[1]["policy/entropy"]
-    )
+    if name == "top_p":
+        assert rows[0]["eval/mismatch/max"] < 1e-4
+        assert rows[0]["eval/entropy"] == pytest.approx(rows[1]["policy/entropy"], rel=0.02)  # both of all tokens

@@ -9,7 +9,7 @@ import pytest
 import torch
 from difficulties import CASES, WIDTHS, implementations
 
-from megarl.ops import linear, linear_loss, tuning
+from megarl.ops import linear, linear_loss, sampling_masks, tuning
 
 
 def pytest_collection_modifyitems(items):
@@ -43,7 +43,7 @@ def _is_of_the_selection(item):
 def ops(request, monkeypatch):
     """One of the implementations, which the public ops then use too."""
     chosen = implementations()[request.param]
-    for module in (linear, linear_loss):
+    for module in (linear, linear_loss, sampling_masks):
         monkeypatch.setattr(module, "implementation", lambda tensor: chosen)
     return chosen
 

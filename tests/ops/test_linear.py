@@ -22,6 +22,7 @@ CASES = {
     "sampling masks": {"support": 0.08, "keep": 3, "temperature": 0.6, "vocab_size": 50},  # this share of the tokens
     "grammar masks": {"allowed": [1.0, 0.9, 0.1], "keep": 3, "vocab_size": 50},  # each mask's share of the tokens
 }
+CASES["both masks"] = CASES["sampling masks"] | CASES["grammar masks"]
 # The logits are about 3, so this cap changes them all. A mask that came before it would be undone.
 CASES |= {f"capped, {name}": CASES[name] | {"soft_cap": 2.0} for name in ("sampling masks", "grammar masks")}
 
@@ -43,9 +44,11 @@ def in_float64(hidden, weight, targets, support=None, allowed=None, soft_cap=Non
     if allowed is not None:
         bits = np.unpackbits(allowed[1][allowed[0]].numpy(), 1, len(weight), "little")
         logits = logits - 1e4 * torch.from_numpy(bits == 0).to(logits.device)
+    logprobs, entropy = reference(logits, targets, **arguments)
     if support is not None:
         logits = logits + torch.full_like(logits, -1e4).index_put(support, logits.new_zeros(()))
-    return reference(logits, targets, **arguments)
+        logprobs, _ = reference(logits, targets, **arguments)
+    return logprobs, entropy
 
 
 def check(case, vocabulary=VOCABULARY, group=None):
@@ -107,6 +110,32 @@ def check(case, vocabulary=VOCABULARY, group=None):
 @pytest.mark.parametrize("case", CASES)
 def test_values_and_gradients_match_float64(ops, case):
     check(case)
+
+
+def test_an_entropy_bonus_raises_the_tokens_that_a_sampling_mask_has_cut(ops):
+    hidden, weight, targets = make(rows=1)
+    likeliest = (hidden @ weight.T).argmax(1)
+    support = torch.zeros(1, dtype=torch.int64, device="cpu"), likeliest.cpu()
+    logprobs, entropy = linear_logprob(hidden, weight.requires_grad_(), likeliest, support=support)
+    entropy.backward()
+    by_logit = (weight.grad @ hidden.T).flatten()
+    assert logprobs.item() == 0 and by_logit[likeliest] < -0.01
+    assert by_logit[(hidden @ weight.T).argmin()] > 0
+
+
+def test_a_masked_rows_log_prob_and_kept_entropy_do_not_depend_on_wider_masks_beside_it(ops):
+    hidden, weight, targets = make(rows=4, vocabulary=400)
+    options = {"keep": None, "tp_group": None, "vocab_size": None, "temperature": 0.7, "logits_dtype": torch.float32}
+    results = []
+    for widest in (50, 130, 400):
+        support = tuple((torch.arange(400) < torch.tensor([50, 47, 45, widest])[:, None]).nonzero().T.cpu())
+        logprobs, entropy, _ = listed_logprobs(
+            hidden, weight, targets, support=support, entropy_of_kept=True, **options
+        )
+        results.append(torch.stack([logprobs[:3], entropy[:3]]))
+    assert all(torch.equal(result, results[0]) for result in results)
+    expected = reference(hidden[:1].double() @ weight[:50].double().T, targets[:1], temperature=0.7)
+    assert (results[0][:, 0] - torch.cat(expected)).abs().max() < 1e-5
 
 
 def check_on_a_rank():

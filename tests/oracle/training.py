@@ -262,10 +262,10 @@ class Stage:
     def _scores(self, run: Pass, weights: Weights) -> tuple[Tensor, Tensor]:
         """The log-prob and the entropy at each sampled token."""
         logprobs = run.logprobs(weights, self.config.rollout.temperature)
+        entropy = -(logprobs.exp() * logprobs).sum(1)
         if run.support:
-            kept = run.is_kept(logprobs.size(1))
-            logprobs = logprobs.masked_fill(~kept, -torch.inf).log_softmax(-1).masked_fill(~kept, 0.0)
-        return logprobs.gather(1, run.targets[:, None])[:, 0], -(logprobs.exp() * logprobs).sum(1)
+            logprobs = logprobs.masked_fill(~run.is_kept(logprobs.size(1)), -torch.inf).log_softmax(-1)
+        return logprobs.gather(1, run.targets[:, None])[:, 0], entropy
 
     def _divergences(self, run: Pass, weights: Weights, batch: MiniBatch) -> Tensor:
         """At each sampled token, the KL to the teacher over its likeliest tokens and the rest as one."""

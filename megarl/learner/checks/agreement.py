@@ -163,7 +163,7 @@ class Differences:
         rank_batch = scatter(learner, kept)
         if len(rank_batch.plan):
             numbers = rank_batch.plan.numbers(rank_batch.rank)
-            logprobs, entropy = learner.score(rank_batch.whole())
+            logprobs, entropy = learner.score(rank_batch.whole(), entropy_of_kept=True)
             self.add(kept, len(rank_batch.plan), numbers, rank_batch.batch, logprobs, None)
             self.add_draws(kept, len(rank_batch.plan), numbers, rank_batch.batch, entropy)
 
@@ -222,8 +222,9 @@ class Probe:
         deferred_ids: set[int] = set()  # id() of the samples whose log-probs the first update will compute
         drawn_ids: set[int] = set()
         if rollout:
-            # An update doesn't run the responses that it rejects for their mismatch.
-            if batch and plan and learner.recipe.rejection == "none":
+            # An update doesn't run the responses that it rejects for their mismatch, and its entropy isn't that of the
+            # tokens that a sampling mask has kept.
+            if batch and plan and learner.recipe.rejection == "none" and not config.rollout.sampling_mask:
                 update_samples = [batch.sample(i) for i in _first_update_sequences(plan)]
                 deferred_ids = {id(sample) for sample in update_samples if _is_comparable(sample, self._version)}
             # Beside samples by older weights, the current ones may be those that have finished early.
@@ -272,7 +273,7 @@ class Probe:
             minibatch = update.minibatch
             assert minibatch.numbers is not None
             differences.add(self._batch, len(plan), minibatch.numbers, minibatch.batch, update.logprobs, self._version)
-        if update:
+        if update and not self._config.rollout.sampling_mask:
             assert update.minibatch.numbers is not None
             differences.add_draws(
                 self._batch, len(plan), update.minibatch.numbers, update.minibatch.batch, update.entropy
