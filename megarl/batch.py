@@ -54,6 +54,7 @@ class Batch:
     values: Tensor | None = None  # f32[T], by the critic before this step's first update
     returns: Tensor | None = None  # f32[T], the critic's targets
     correction: Tensor | None = None  # f32[T], factor that corrects the rollout mismatch
+    reward_advantages: Tensor | None = None  # f32[T], `advantages` without the term of recipe.kl_in=advantage
     held: Tensor | None = None  # f32[T], 1 on tokens under the proximal penalty; None: on all
     routes: Tensor | None = None  # i16[T, layers, experts a token], of this rank's stage, if the policy replays them
     inputs: Tensor | None = None  # i64[T], the model's input ids, if they differ from the `tokens` that it predicts

@@ -10,7 +10,7 @@ from megarl.types import Prompt, Sample, SampleGroup
 
 ANNOTATIONS = ("old_logprobs", "ref_logprobs", "values", "returns", "correction", "held", "inputs", "routes")
 ANNOTATIONS += ("support_spans", "teacher_logprobs", "teacher_ids", "parents", "turn_rewards", "grammar_index")
-ANNOTATIONS += ("added", "off_policy", "behavior_logprobs", "has_teacher")
+ANNOTATIONS += ("added", "off_policy", "behavior_logprobs", "has_teacher", "reward_advantages")
 
 
 def make_group(prompt_ids, *responses):

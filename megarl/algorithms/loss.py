@@ -188,6 +188,7 @@ def is_per_token(recipe: Recipe) -> bool:
         and not recipe.token_objective
         and recipe.ratio in ("none", "token")
         and recipe.off_policy_limit is None
+        and recipe.mismatch != "seq_tis"
         and (recipe.proximal == "none" or recipe.proximal_level == "token")
         and not recipe.kl_top_k
     )

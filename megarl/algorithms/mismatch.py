@@ -52,6 +52,14 @@ def accepted(recipe: Recipe, old_logprobs: Tensor, rollout_logprobs: Tensor, mas
     return _inside(log_ratio.clamp(max=LOG_RATIO_LIMIT).exp(), recipe.rejection_low, recipe.rejection_high) * mask
 
 
+def sampler_or_own(rollout_logprobs: Tensor, old_logprobs: Tensor, off_policy: Tensor | None) -> Tensor:
+    """f[T]: the engine's log-probs, and on the tokens of `off_policy` samples the old policy's.
+
+    Built-in terms treat those samples as the old policy's: their ratios start at 1, without correction.
+    """
+    return rollout_logprobs if off_policy is None else torch.where(off_policy > 0, old_logprobs, rollout_logprobs)
+
+
 def _inside(ratio: Tensor, low: float, high: float) -> Tensor:
     """f[T]: 1 where low <= ratio <= high, else 0."""
     return ((ratio >= low) & (ratio <= high)).to(ratio)

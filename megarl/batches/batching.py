@@ -92,7 +92,7 @@ class RankMinibatch:
     weights: Tensor | None = None  # f64[K], weight of each sequence's tokens in the update's loss
     numbers: Tensor | None = None  # i64[K], number of each sequence in the step
     tokens: int = 0  # response tokens in the whole update, on all ranks
-    fills_old_logprobs: bool = False  # the batch's old log-probs are still to be filled in, by this update
+    fills_old_logprobs: bool = False  # this update fills in the batch's old log-probs, and what follows from them
     is_old_policy: bool = False  # the policy is still the old one: its ratios are exactly 1
     of_step: Mapping[str, Callable[[], Any]] | None = None  # the arguments `step` and `state` of a custom objective
 

@@ -44,11 +44,7 @@ def step_flops(config: Config, sizes: Sizes, metrics: Metrics) -> tuple[float, f
         return None
     recipe, epochs, updates = config.recipe, config.schedule.epochs, config.updates_per_step
     update = epochs * (2 if config.learner.lora else 3)
-    passes = float(update)
-    if recipe.needs_old_logprobs(1):
-        passes += 1
-    elif recipe.needs_old_logprobs(updates):  # the first mini-batch's come with its update
-        passes += 1 - epochs / updates
+    passes = update + recipe.scored_share(updates, epochs)
     if recipe.needs_critic:
         passes += 1 + update
     learner = passes * sizes.active + recipe.needs_reference * sizes.reference

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 from grids import pairwise
-from layout_ranks import EXTRA, LAYOUTS, TESTED, legal, of_mesh
+from layout_ranks import DEFERRED, EXTRA, LAYOUTS, TESTED, legal, of_mesh
 from model_families import DISTINCT, FAMILIES
 from tiny_models import BUFFERS
 
@@ -203,6 +203,24 @@ def test_a_head_that_writes_its_gradients_early_gives_those_of_autograd(results,
         assert actual["loss"] == pytest.approx(expected["loss"], rel=1e-5, abs=1e-6)
         for name, reference in expected["gradients"].items():
             assert relative(actual["gradients"][name], reference) <= TOLERANCE, name
+
+
+@parametrize(
+    [("qwen2", name, "deferred") for name in layouts_of("qwen2")] + [(EXPERTS, "EP=2", "deferred")],
+    {("qwen2", "CP=2", "deferred")},
+)
+def test_a_corrected_step_of_one_update_runs_forward_once_and_equals_one_that_scores_first(
+    results, model, layout, what
+):
+    for recipe in DEFERRED:
+        expected, actual = results[model, "reference", what][recipe, False], results[model, layout, what][recipe, True]
+        assert (expected["passes"], actual["passes"]) == (2, 1), recipe
+        assert expected["metrics"]["mismatch/mean"] > 0.1, "the engine agrees, so any correction would do"
+        assert actual["metrics"] == pytest.approx(expected["metrics"], rel=1e-5, abs=1e-6), recipe
+        assert actual["loss again"] == actual["metrics"]["optim/loss"], recipe
+        assert (actual["columns"] - expected["columns"]).abs().max() < 1e-5, recipe
+        for name, reference in expected["gradients"].items():
+            assert relative(actual["gradients"][name], reference) <= TOLERANCE, (recipe, name)
 
 
 @pytest.mark.parametrize("layout", ["DP=2", "TP=2 SP padded", "PP=2", "CP=2"])

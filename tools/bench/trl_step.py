@@ -260,7 +260,7 @@ def train(args: argparse.Namespace, clock: Clock, output_dir: str) -> None:
         beta=0.0,
         use_vllm=args.generation == "vllm",
         vllm_max_model_length=args.max_prompt_tokens + response_tokens,
-        vllm_importance_sampling_correction=False,  # a further pass over all samples
+        vllm_importance_sampling_correction=False,  # as on megarl's side
         use_transformers_continuous_batching=args.generation == "continuous",
         report_to="none",
         logging_strategy="no",

@@ -72,7 +72,7 @@ def step_mismatch_metrics(
 
 def _learner_computes_old_logprobs(config: Config) -> bool:
     """Return whether the learner computes old log-probs for all samples of a step, instead of none or the engine's."""
-    return config.recipe.old_policy != "rollout" and config.recipe.needs_old_logprobs(config.updates_per_step)
+    return config.recipe.old_policy != "rollout" and config.recipe.uses_old_logprobs(config.updates_per_step)
 
 
 class _SampleDifference(NamedTuple):
