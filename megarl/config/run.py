@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, JsonValue, field_validator, model_validator
 
-from megarl.config.section import Controlled, PathText, Runtime, Section, TrainingOnly
+from megarl.config.section import Controlled, OneTime, PathText, Runtime, Section, TrainingOnly
 from megarl.plugins.loader import FUNCTION
 from megarl.runtime.messages.harmful import Harmful
 from megarl.runtime.storage.urls import check_url
@@ -49,7 +49,7 @@ class RunConfig(Section):
     accept: Runtime[list[Annotated[Harmful, Field(strict=False)]]] = Field(
         [], description="harmful findings, by name, that neither refuse nor stop this run; see docs/troubleshooting.md"
     )
-    accept_code: Runtime[str | None] = Field(
+    accept_code: OneTime[str | None] = Field(
         None, description="resume with edited code: its version, which the refused resume prints"
     )
     checkpoint_format: Runtime[Literal["auto", "fully_reshardable", "dp_reshardable"]] = Field(
@@ -69,7 +69,7 @@ class RunConfig(Section):
         description="what to do at a spike in loss, KL, gradient norm or mismatch; warn: only warn; skip: warn, and "
         "skip updates whose gradient norm spikes; stop: exit without saving the step",
     )
-    profile_steps: Runtime[list[Annotated[int, Field(ge=1)]] | None] = Field(
+    profile_steps: OneTime[list[Annotated[int, Field(ge=1)]] | None] = Field(
         None, min_length=2, max_length=2, description="[first, last] step to trace into profile/"
     )
     prometheus_port: Runtime[int | None] = Field(

@@ -16,6 +16,7 @@ T = TypeVar("T")
 Changeable = Annotated[T, "changeable"]  # may change when a run is resumed: it doesn't affect gradients
 TrainingOnly = Annotated[T, "training only"]  # may change when an evaluation is resumed: it doesn't affect results
 Runtime = Changeable[TrainingOnly[T]]  # both: where and how the work runs, and what it saves
+OneTime = Runtime[Annotated[T, "one time"]]  # and it holds for one attempt: a resume doesn't keep it
 Checkpointed = Annotated[T, "checkpointed"]  # a checkpoint's tensors depend on it, so a new stage must keep it too
 Controlled = Annotated[T, "controlled"]  # the same in all runs of a study: one start, one test, one verifier
 RunSetting = Annotated[Any, "run setting"]  # a value in a mapping whose keys are those of a run

@@ -1,8 +1,10 @@
 """Which checkpoints stay besides the latest: the best by run.keep_best, every run.keep_every-th, and an incident's.
 
-The best is read from metrics.jsonl, which is on disk before a checkpoint is committed, so it survives any kill.
+The best is read from metrics.jsonl, which is on disk before a checkpoint is committed, so it survives any kill. What
+earlier settings have kept for good is in checkpoints/kept.json.
 """
 
+import json
 import math
 import re
 from collections.abc import Collection, Iterable
@@ -13,10 +15,12 @@ from megarl.config.run import AUTO, RunConfig
 from megarl.plugins.loader import is_sum, terms
 from megarl.run.incidents import spared_for_replay
 from megarl.run.metrics_file import read_metrics
+from megarl.runtime.files import read_json, write_whole
 from megarl.types import Metrics, UserError
 
 # Of the journal, since a checkpoint began. While it is smaller, it keeps ten times the steps.
 MOST_STEPS, MOST_BYTES = 50, 2**31
+KEPT = "checkpoints/kept.json"
 _AUTOMATIC = ("validation/loss", "eval/avg")  # without either, the mean score decides
 
 
@@ -37,7 +41,23 @@ def spared_steps(config: Config, steps: Collection[int]) -> set[int]:
     run = config.run
     best = best_step(run.best_metric, read_metrics(Path(run.dir)), steps) if run.best_metric else None
     asked = {step for step in steps if step == best or run.is_due(step, run.keep_every)}
-    return asked | spared_for_replay(Path(run.dir), steps)
+    return asked | kept_for_good(Path(run.dir), steps) | spared_for_replay(Path(run.dir), steps)
+
+
+def keep_for_good(folder: Path, steps: Collection[int]) -> None:
+    """Spare these steps' checkpoints from now on, whatever the run's settings become."""
+    earlier = read_json(folder / KEPT)["steps"] if (folder / KEPT).exists() else []
+    write_whole(folder / KEPT, json.dumps({"steps": sorted({*earlier, *steps})}) + "\n")
+
+
+def kept_for_good(folder: Path, steps: Collection[int]) -> set[int]:
+    """Return those of the steps that `keep_for_good` was given; all of them if its record is damaged."""
+    if not (folder / KEPT).exists():
+        return set()
+    try:
+        return {*steps} & {*read_json(folder / KEPT)["steps"]}
+    except UserError, LookupError, TypeError:
+        return {*steps}
 
 
 def is_expired_sample(run: RunConfig, name: str, done: int) -> bool:

@@ -8,7 +8,7 @@ import pytest
 import torch
 from test_recorded import MINE, begin, resume
 
-from megarl.config import load_config
+from megarl.config import dump_config, load_config
 
 
 @pytest.fixture
@@ -67,6 +67,17 @@ def test_a_resume_keeps_its_precision_and_the_engines_that_its_gpus_hold(machine
     machine(now)
     assert chosen(resume("mine.yaml")) == expected
     assert chosen(resume("mine.yaml", "rollout.engines=auto")) == (expected[0], max(now, 1))
+
+
+@pytest.mark.parametrize(("override", "engines"), [("rollout.engines=4", [4, 4]), ("rollout.engines=auto", [2, 8])])
+def test_a_resume_keeps_what_the_user_has_said_about_the_engines(machine, override, engines):
+    machine(4)
+    begin("mine.yaml", override)
+    for gpus, expected in zip((2, 8), engines, strict=True):
+        machine(gpus)
+        resumed = resume("mine.yaml")
+        assert resumed.rollout.engines == expected
+        Path("run/config.yaml").write_text(dump_config(resumed))
 
 
 @pytest.mark.processes

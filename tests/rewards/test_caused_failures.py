@@ -11,7 +11,7 @@ import pytest
 from megarl.algorithms import Recipe
 from megarl.algorithms.credit import credit_groups
 from megarl.config import RewardConfig, load_config
-from megarl.config.load import dump_config
+from megarl.config.parsing import dump_config
 from megarl.environments.activity import _NETWORK
 from megarl.monitoring.eval_results import results
 from megarl.monitoring.metrics import evaluation_metrics

@@ -26,7 +26,7 @@ from megarl.run.mirror.bucket import (
 )
 from megarl.run.privacy import keep_private
 from megarl.run.resume import check_is_folder, check_unclaimed, held_by
-from megarl.run.retention import spared_steps
+from megarl.run.retention import KEPT, spared_steps
 from megarl.runtime.distributed.rank import launched_by_megarl
 from megarl.runtime.files import locked, write_whole
 from megarl.runtime.messages.log import ADVICE, CORRECTED, alarm, is_first, log
@@ -39,7 +39,9 @@ from megarl.runtime.storage.urls import cause_of, is_outage
 from megarl.types import UserError
 
 # No resume reads these, and they may be hundreds of GB.
-NOT_FETCHED = re.compile(rf"(checkpoints|exports|hf|adapter|history/mirror_\w+)/.*|samples/(step|added)_.*|{RECORD}")
+NOT_FETCHED = re.compile(
+    rf"(?!{KEPT})(checkpoints|exports|hf|adapter|history/mirror_\w+)/.*|samples/(step|added)_.*|{RECORD}"
+)
 RESULTS = ("exports", "hf", "adapter", "samples", "rollouts", "incidents", "metrics.jsonl", "checkpoints")
 START_SECONDS = 300  # for rank 0 to begin its download
 

@@ -28,7 +28,7 @@ from megarl.run.mirror.bucket import (
     local_record,
     stamp,
 )
-from megarl.run.retention import is_expired_sample, spared_steps
+from megarl.run.retention import KEPT, is_expired_sample, spared_steps
 from megarl.run.stopping import EXIT_SECONDS, got_sigterm, job_end
 from megarl.runtime.files import write_whole
 from megarl.runtime.messages.log import ADVICE, alarm
@@ -44,7 +44,7 @@ from megarl.runtime.storage.urls import cause_of
 from megarl.runtime.threads import in_thread, within
 from megarl.types import ServiceDown, UserError
 
-SETTINGS = (CONFIG, "inputs.json", "versions.json", "origin.json", "logs/exported.json")
+SETTINGS = (CONFIG, "inputs.json", "versions.json", "origin.json", "logs/exported.json", KEPT)
 # Only these, since the folder may hold the user's files too. The user's code and its output may have any key in them.
 RECORDS = (
     *("metrics.jsonl", "example_prompts.txt", "unusable_rows.jsonl", "saved_code/changes.jsonl", "logs/megarl.log"),

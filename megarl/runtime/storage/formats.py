@@ -5,8 +5,9 @@
 3  release f13e57b: config.yaml states `format_version`
 4  release 46ba7b60: a reward model gives raw scores, unless reward.judge.probabilities is set
 5  releases 7fd5525d to 970f1acd
-6  inputs.json states its format and releases, and has fingerprints of the data's source files; an evaluation stores
-   its samples as a run does, one on each line, and a sample without a score has a null reward
+6  release eabfa9ae: inputs.json states its format and releases, and has fingerprints of the data's source files; an
+   evaluation stores its samples as a run does, one on each line, and a sample without a score has a null reward
+7  config.yaml has the provenance of its settings
 
 The `migrate_` functions change no file, so reports, exports and conversions only read. A folder that is continued by
 another release gets `upgrade_run` or `upgrade_evaluation` once, under its lock. It keeps its state and its settings,
@@ -35,7 +36,7 @@ from megarl.runtime.storage.records import JOURNAL_FILES, config_file, new_histo
 from megarl.sample_endings import Ending, ending_from
 from megarl.types import Image, UserError
 
-FORMAT_VERSION = 6
+FORMAT_VERSION = 7
 KEY, BEGAN_WITH, WRITTEN_BY = "format_version", "began_with", "written_by"
 SOURCE = " (source)"  # ends the name of a data file's hash, or a hub data set's commit, in inputs.json
 UNKNOWN_SOURCE = "unknown"  # the value for rows from a pipe or from another package's code
@@ -68,13 +69,13 @@ def format_of(config: dict[str, Any]) -> int:
 
 def migrate_config(config: dict[str, Any]) -> dict[str, Any]:
     """Return plain values that mean today what these meant when they were recorded, without the version."""
-    is_recorded = format_of(config) < FORMAT_VERSION or _below(config, "data").keys() >= _RECORDED_DATA
+    is_recorded = format_of(config) < 6 or _below(config, "data").keys() >= _RECORDED_DATA
     version, config = format_of(config), {key: value for key, value in config.items() if key != KEY}
     if is_recorded and (lora := _below(_below(config, "learner"), "lora")) and "tokens" not in lora:
         config["learner"] = config["learner"] | {"lora": lora | {"tokens": []}}  # its checkpoints have no such rows
     if is_recorded and (data := _below(config, "data")) and "sft_limits" not in data:
         config["data"] = data | {"sft_limits": []}  # a recorded default is no limit that the user has set
-    if version == FORMAT_VERSION:
+    if version >= 6:
         return config
     config = deepcopy(config)
     if version < 2 and (recipe := _below(config, "recipe")):
@@ -192,7 +193,13 @@ def stamped(record: Inputs) -> dict[str, str]:
 
 
 def is_outdated(record: Inputs) -> bool:
-    return record.get(KEY) != str(FORMAT_VERSION)
+    """Return whether the record is from before format 6, the first that states its format."""
+    return KEY not in record
+
+
+def lacks_provenance(record: Inputs) -> bool:
+    """Return whether the run of this record doesn't say which of its settings megarl has chosen."""
+    return record.get(KEY, "6") == "6"
 
 
 def is_of_another_release(record: Inputs) -> bool:
