@@ -29,13 +29,12 @@ from megarl.runtime.machine import OPEN_FILES, check_shared_memory
 from megarl.runtime.memory import GIB
 from megarl.runtime.messages.console import PlainConsole
 from megarl.runtime.messages.log import ADVICE, Severity
-from megarl.runtime.messages.terminal import Finding, findings_of, printable
+from megarl.runtime.messages.terminal import Finding, collecting, printable
 from megarl.types import UserError
 
 if TYPE_CHECKING:
     from megarl.config import Config
-    from megarl.data.loading import Split, Splits
-    from megarl.data.problems import Problems
+    from megarl.run.checked_run import CheckedRun
 
 FEWEST_FILES = 4096  # open files that ranks and engines should be allowed
 SHARED_GIB = 1.0  # size of /dev/shm, used by NCCL and by engines on several GPUs
@@ -193,13 +192,12 @@ MACHINE: dict[str, Callable[[], Finding]] = {
 def check_config(config: Config, weights: bool = True, validated: int | None = None) -> dict[str, Finding]:
     """Report what `megarl train` would refuse or warn about, a prompt of each source, and faulty tasks."""
     from megarl.loop.preflight import check_run
-    from megarl.run.data_record import previews_in
     from megarl.run.resume import held_by
 
     resume = held_by(Path(config.run.dir)) == "train"
-    problems: dict[Split, Problems] = {}
-    found = findings_of(lambda: problems.update(check_run(config, "train", resume=resume, weights=weights)))
-    previews = previews_in(problems)
+    with collecting() as found:
+        checked = check_run(config, "train", resume=resume, weights=weights)
+    previews = checked.data.previews
     keys = " ".join(sorted({finding.key for finding in found} - {""}))
     worst = max(
         (finding.severity for finding in found if isinstance(finding.severity, Severity)),
@@ -214,15 +212,16 @@ def check_config(config: Config, weights: bool = True, validated: int | None = N
     prompts = {
         f"prompt {number}": Finding(f"{title}\n{text}") for number, (title, text) in enumerate(previews.items(), 1)
     }
-    return {"config": verdict} | prompts | _validation(config, problems, validated)
+    return {"config": verdict} | prompts | _validation(checked, validated)
 
 
-def _validation(config: Config, problems: Splits, count: int | None) -> dict[str, Finding]:
-    from megarl.loop.preflight.task_validation import validate_tasks
+def _validation(checked: CheckedRun, count: int | None) -> dict[str, Finding]:
+    from megarl.loop.preflight.task_validation import TestedRows, validate_tasks
 
-    lines = [] if count == 0 else [*validate_tasks(config, problems, count)]
-    skipped = config.schedule.skip_prompts
-    faults = {split: members.faults for split, members in problems.items()}
+    config = checked.config
+    tested = TestedRows({split: dict(checked.data.faults.get(split, {})) for split in checked.problems})
+    lines = [] if count == 0 else [*validate_tasks(config, checked.problems, count, tested)]
+    skipped, faults = config.schedule.skip_prompts, tested.faults
     faults["train"] = {prompt: fault for prompt, fault in faults["train"].items() if prompt not in skipped}
     listed = [
         printable(f"{prompt} (data.{split}): {fault}") for split in faults for prompt, fault in faults[split].items()

@@ -9,7 +9,7 @@ from pathlib import Path
 from megarl.config import Config
 from megarl.data.sft.stored_responses import DataRows
 from megarl.data.tasks import load_tasks
-from megarl.loop.preflight import check_reward
+from megarl.loop.preflight.rewards import check_reward
 from megarl.loop.preflight.services import check_secrets
 from megarl.monitoring.eval_results import Summary
 from megarl.rollout.regrading import Regrader

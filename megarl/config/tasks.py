@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 
 from pydantic import Field
@@ -14,6 +15,7 @@ from megarl.config.reward import RewardConfig
 from megarl.config.section import Section
 from megarl.config.teacher import TeacherConfig
 from megarl.plugins.loader import terms
+from megarl.runtime.messages.terminal import collecting, report
 from megarl.types import UserError
 
 SECTIONS = ("data", "reward", "environment", "teacher")
@@ -116,13 +118,18 @@ def unused_keys(config: Any) -> list[str]:
 
 @contextmanager
 def naming(task: str) -> Iterator[None]:
-    """Name the task, unless it is a config's only one, in a UserError of the block."""
-    try:
+    """Name the task, unless it is a config's only one, in the findings and in a UserError of the block."""
+    if not task:
         yield
+        return
+    try:
+        with collecting() as findings:
+            yield
     except UserError as error:
-        if not task:
-            raise
         raise UserError("\n".join(about(task, line) for line in str(error).splitlines())) from None
+    finally:
+        for finding in findings:
+            report(replace(finding, message=about(task, finding.message)))
 
 
 def about(task: str, line: str) -> str:

@@ -10,7 +10,7 @@ import weakref
 from array import array
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, fields
 from itertools import pairwise
 from json.encoder import encode_basestring_ascii
@@ -23,17 +23,17 @@ import numpy as np
 from megarl.data.chat.conversations import Turn
 from megarl.models.storage.restricted_pickle import restricted_loads
 from megarl.runtime.files import writing
-from megarl.runtime.messages.terminal import report, reporting
 from megarl.types import Image, Prompt
 
 BLOCK = 1024  # rows written at a time, and read at a time when iterating over all
 BLOCK_BYTES = 1 << 25  # a block ends earlier if its rows take this much
 Told = list[str]  # what makes a problem: its source, id, text, answer and, if it has any, columns
-STORABLE = {  # all that rows and derived results may be made of, in a file that someone else may have written
+STORABLE = {  # all that rows and their checks may be made of, in a file that someone else may have written
     *("builtins.range", "collections.Counter", "array.array", "array._array_reconstructor", "decimal.Decimal"),
     *(f"datetime.{name}" for name in ("date", "time", "datetime", "timedelta", "timezone")),
     *(f"megarl.data.columns.{name}" for name in ("ArrowRow", "TextRow", "LongFloat")),
-    *("megarl.data.problems.Problem", "megarl.data.problems.Unusable", "megarl.data.checks.held_out.Copy"),
+    *("megarl.data.problems.Problem", "megarl.data.problems.Unusable", "megarl.data.problems.Copy"),
+    "megarl.data.prompts.Selection",
     *("megarl.runtime.messages.terminal.Finding", "megarl.runtime.messages.log.Severity"),
 }
 _CANONICAL = json.JSONEncoder(sort_keys=True, default=str).encode
@@ -89,6 +89,16 @@ class Unusable(NamedTuple):
     reason: str
 
 
+class Copy(NamedTuple):
+    """A training problem that is a copy of an evaluation problem."""
+
+    row: int  # among the training problems
+    id: str
+    source: str
+    original_id: str
+    original_source: str
+
+
 class Problems(Sequence[Problem]):
     """All problems of a split, in order, and a digest of each source.
 
@@ -98,16 +108,8 @@ class Problems(Sequence[Problem]):
 
     def __init__(self, problems: Iterable[Problem]) -> None:
         self._ends = array("q", [0])
-        self.revisions: dict[str, str] = {}  # source -> commit of its hub data set
-        self.origins: dict[str, str] = {}  # for inputs.json; see origins.py
-        self.unusable: list[Unusable] = []
-        self.skipped: set[str] = set()  # ids of the problems that the checks have found unusable after loading
-        self.faults: dict[str, str] = {}  # id -> what the validation of tasks has found wrong with its tests
         self.firsts: dict[str, int] = {}  # source -> the index of its first problem
-        self.previews: dict[str, str] = {}  # source -> its first prompt and ground truth, once the checks have passed
-        self.derived: dict[Hashable, Any] = {}  # results of passes over all problems, which ranks and restarts reuse
-        self.untrained_tokens: dict[str, list[int]] = {}  # of a model's folder; a restart derives them again
-        self.is_restored = False
+        self._is_trusted = True  # not if the rows come from a run's folder, which someone else may have written
         digests: dict[str, Digest] = defaultdict(Digest)
         self._tasks: dict[str, range] = {}
         waiting: list[bytes] = []
@@ -156,7 +158,6 @@ class Problems(Sequence[Problem]):
         """Return a view of a task's problems."""
         rows, view = self._tasks.get(task, range(0)), object.__new__(Problems)
         vars(view).update(vars(self), _ends=self._ends[rows.start : rows.stop + 1])
-        view.derived = self.derived.setdefault(("task", task), {})
         view.firsts = {source: index - rows.start for source, index in self.firsts.items() if index in rows}
         view._hold(os.dup(self._file))
         return view
@@ -174,24 +175,13 @@ class Problems(Sequence[Problem]):
             yield range(start, stop)
             start = stop
 
-    def remembered[T](self, key: Hashable, check: Callable[[], T]) -> T:
-        """Return the result of a check that depends only on these problems and on `key`, and report its findings."""
-        if key in self.derived:
-            for finding in self.derived[key][1]:
-                report(finding)
-        else:
-            with reporting() as findings:
-                self.derived[key] = check(), findings
-        return self.derived[key][0]
-
     @property
     def nbytes(self) -> int:
         return self._ends[-1] - self._ends[0]
 
-    def stored_state(self, unusable: int) -> dict[str, Any]:
-        """Return all but the rows and what each start finds out anew. The loader has dropped `unusable` rows."""
-        anew: dict[str, Any] = {"skipped": set(), "faults": {}, "previews": {}, "untrained_tokens": {}, "_file": None}
-        return vars(self) | anew | {"unusable": self.unusable[:unusable]}
+    def stored_state(self) -> dict[str, Any]:
+        """Return all but the rows themselves."""
+        return vars(self) | {"_file": None}
 
     def store_rows(self, file: IO[bytes]) -> None:
         """Write the rows. Raises RefusedPickle if one has a value that isn't STORABLE."""
@@ -205,7 +195,7 @@ class Problems(Sequence[Problem]):
     def restored(cls, state: dict[str, Any], rows: IO[bytes]) -> Problems:
         """Undo `stored_state` and `store_rows`."""
         problems = object.__new__(cls)
-        vars(problems).update(state, is_restored=True)
+        vars(problems).update(state, _is_trusted=False)
         with tempfile.TemporaryFile() as file:
             shutil.copyfileobj(rows, file, 1 << 20)
             problems._hold(os.dup(file.fileno()))
@@ -229,7 +219,7 @@ class Problems(Sequence[Problem]):
 
     def _read(self, start: int, stop: int) -> Iterator[Problem]:
         for record in self._records(start, stop):
-            yield Problem(*(restricted_loads(record, STORABLE) if self.is_restored else pickle.loads(record)))
+            yield Problem(*(pickle.loads(record) if self._is_trusted else restricted_loads(record, STORABLE)))
 
 
 def digests(problems: Iterable[Problem | Prompt]) -> dict[str, str]:

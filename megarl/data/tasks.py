@@ -1,59 +1,50 @@
 """The problems and prompts of a config's tasks, one task after the other."""
 
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
 
-from megarl.config import Config, DataConfig
+from megarl.config import Config
 from megarl.config.evaluation_sets import GYM, set_name
 from megarl.config.tasks import naming
-from megarl.data.checks.held_out import Copy, trained_copies
+from megarl.data.checks.held_out import trained_copies
 from megarl.data.generators.gym import check_held_out
-from megarl.data.loading import Loader, Split, Splits, load_splits
+from megarl.data.loading import LoadedData, Loader, Split, Splits, load_splits
 from megarl.data.origins import Origins
 from megarl.data.problems import Problem, Problems, Unusable
 from megarl.plugins.gym import EXECUTING
 from megarl.plugins.loader import terms
 from megarl.types import UserError
 
-_COPIES = "copies"  # in Problems.derived
 
-
-def load_tasks(config: Config, command: str, begun: Origins | None = None) -> Splits:
-    """Load the problems of the splits that a command uses, and find the `copies_in` training. Raises UserError."""
-    splits = _load(config, command, begun)
-    if command == "train" and "eval" in splits:
+def load_tasks(config: Config, command: str, begun: Origins | None = None) -> LoadedData:
+    """Load the problems of the splits that a command uses, and find the copies among them. Raises UserError."""
+    problems = _load(config, command, begun)
+    if command == "train" and "eval" in problems:
         playing = {name for name, task in config.of_tasks.items() if task.environment.may_score}
-        splits["train"].derived[_COPIES] = trained_copies(splits["train"], splits["eval"], playing)
-    return splits
+        return replace(problems, copies=trained_copies(problems["train"], problems["eval"], playing))
+    return problems
 
 
-def copies_in(problems: Sequence[Problem]) -> list[Copy]:
-    """Return the copies of evaluation problems among a run's training problems."""
-    return problems.derived.get(_COPIES, []) if isinstance(problems, Problems) else []
-
-
-def left_out(data: DataConfig, problems: Sequence[Problem]) -> dict[int, Copy]:
-    """Return the copies that are not trained on, by their rows."""
-    return {copy.row: copy for copy in copies_in(problems)} if data.decontaminate else {}
-
-
-def trained_counts(config: Config, problems: Splits) -> dict[str, int]:
+def trained_counts(config: Config, problems: LoadedData) -> dict[str, int]:
     """Return how many problems are trained on, for each evaluation set that has any."""
-    copies = [] if config.data.decontaminate else copies_in(problems.get("train", []))
-    originals = sorted({(copy.original.source, copy.original.id) for copy in copies})
-    return dict(Counter(source for source, _ in originals))
+    if config.data.decontaminate:
+        return {}
+    originals = defaultdict[str, set[str]](set)
+    for copy in problems.copies:
+        originals[copy.original_source].add(copy.original_id)
+    return {source: len(ids) for source, ids in sorted(originals.items())}
 
 
-def overlap_metrics(config: Config, problems: Splits) -> dict[str, int]:
-    """Return the `trained_counts` as an evaluation's metrics, with their sum."""
-    counts = trained_counts(config, problems)
+def overlap_metrics(config: Config, counts: Mapping[str, int]) -> dict[str, int]:
+    """Return `trained_counts` as an evaluation's metrics, with their sum."""
     metrics = {"eval/trained_prompts": sum(counts.values())} if counts else {}
     if config.eval_sets > 1:
         metrics |= {f"eval/{source}/trained_prompts": count for source, count in counts.items()}
     return metrics
 
 
-def _load(config: Config, command: str, begun: Origins | None) -> Splits:
+def _load(config: Config, command: str, begun: Origins | None) -> LoadedData:
     if command == "train":
         check_held_out(task.data for task in config.of_tasks.values())
     _check_gym_rewards(config)
@@ -69,14 +60,13 @@ def _load(config: Config, command: str, begun: Origins | None) -> Splits:
     if command == "sft":
         raise UserError("tasks are for megarl train and eval; for sft, mix the sources in data.train")
     splits: dict[Split, Problems] = {}
+    origins: dict[str, str] = {}
+    revisions = defaultdict[Split, dict[str, str]](dict)
+    dropped = defaultdict[Split, list[Unusable]](list)
     wanted: dict[Split, bool] = {"train": command != "eval", "eval": bool(config.eval_sets)}
     for split in filter(wanted.get, wanted):
-        revisions: dict[str, str] = {}
-        origins: dict[str, str] = {}
-        dropped: list[Unusable] = []
-        splits[split] = Problems(_problems(config, split, revisions, begun, origins, dropped))
-        splits[split].revisions, splits[split].origins, splits[split].unusable = revisions, origins, dropped
-    return splits
+        splits[split] = Problems(_problems(config, split, revisions[split], begun, origins, dropped[split]))
+    return LoadedData(splits, origins, dict(revisions), dict(dropped))
 
 
 def _check_gym_rewards(config: Config) -> None:

@@ -26,11 +26,12 @@ async def sample_probe(sampler: Sampler, prompts: PromptSet, version: int = 0) -
 
 
 def choose_probe_prompts(config: Config, prompts: PromptSet, count: int, version: int) -> list[Prompt]:
-    """Return `count` random prompts for a probe, none of schedule.skip_prompts. If there are too few, they repeat.
+    """Return `count` random prompts for a probe, none that is skipped. If there are too few, they repeat.
 
     Each weight version gets other prompts, because a large rounding error on one prompt lasts for more than a step.
     """
-    chosen = prompts.drawn(count, stable_hash(config.run.seed, "probe", version), {*config.schedule.skip_prompts})
+    skipped = {*config.schedule.skip_prompts, *prompts.skipped}
+    chosen = prompts.drawn(count, stable_hash(config.run.seed, "probe", version), skipped)
     return list(islice(cycle(chosen), count))
 
 

@@ -1,6 +1,6 @@
 """Keep a run's checked problems in its folder, so that a restart neither reads nor checks all rows again.
 
-data_check.zip has the rows of each split, and what the checks have derived from them. It is used only with the same
+data_check.zip has the rows of each split, and the results of their checks. It is used only with the same
 source files, settings and tokenizer, and the same code of megarl and its libraries. One that is stale or fails a CRC-32
 is ignored and replaced. Checks of services, sandboxes and users' functions are never kept.
 """
@@ -13,21 +13,21 @@ import shutil
 import sys
 import zipfile
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
 
 from megarl.config import Config
-from megarl.data.loading import Splits
+from megarl.data.checked import CheckedData
+from megarl.data.loading import LoadedData
 from megarl.data.origins import Origins, commits_in, origins_in, source_key
 from megarl.data.problems import STORABLE, Problems
 from megarl.data.readers.folders import files_of, is_file_name
 from megarl.data.sources import Rows
-from megarl.data.tasks import load_tasks
 from megarl.models.storage.restricted_pickle import RefusedPickle, restricted_loads
 from megarl.run.fingerprints import MODEL_FILES
 from megarl.runtime.files import sha256
 from megarl.runtime.libraries.versions import package_versions
-from megarl.runtime.messages.terminal import Finding, note, report, reporting
+from megarl.runtime.messages.terminal import Finding, note
 from megarl.runtime.storage.formats import SOURCE, UNKNOWN_SOURCE
 from megarl.runtime.storage.io_errors import best_effort
 from megarl.runtime.storage.outputs import is_own, publish, scratch
@@ -40,76 +40,97 @@ LEAST_BYTES = 1 << 22  # of training rows; fewer are checked in a second or two
 MOST_SHARE = 0.1  # of the free disk space, which checkpoints need more
 _LIBRARIES = ("transformers", "tokenizers", "jinja2", "datasets", "pyarrow", "msgspec", "math-verify", "sympy")
 _TOKENIZER_FILES = {*MODEL_FILES} - {".safetensors"}
-_LOAD = "load"  # in Problems.derived of the training split
 
 
-class _Load(NamedTuple):
-    """What is known of problems that were read from their sources."""
+@dataclass(frozen=True)
+class DataCheck:
+    """The result of the checks that read all rows."""
 
-    key: str
-    sources: dict[str, str]  # file -> its hash if it was read, else its size and time
+    data: CheckedData
+    chat_template: bool | None  # the values of the config that follow from the rows
+    eval_prompt_tokens: int | None
     findings: list[Finding]
-    unusable: dict[str, int]  # split -> how many rows its loader has dropped; the checks add theirs each time
 
 
-def load_checked(config: Config, command: str, begun: Origins | None) -> Splits:
-    """Return what `load_tasks` does and report the same findings; from the run's folder, if that has them."""
-    files = _source_files(config, begun) if command != "eval" else None
-    if files is None:
-        return load_tasks(config, command, begun)
-    key = _key(config, command)
-    if splits := _reused(Path(config.run.dir, FILE), key, files, begun):
-        return splits
-    with reporting() as findings:
-        splits = load_tasks(config, command, begun)
-    origins = {name: value for problems in splits.values() for name, value in problems.origins.items()}
-    if _are_verifiable(origins, files) and all(_stamp(Path(file)) == stamp for file, stamp in files.items()):
-        sources = {file: origins.get(source_key(file), stamp) for file, stamp in files.items()}
-        dropped: dict[str, int] = {split: len(problems.unusable) for split, problems in splits.items()}
-        splits["train"].derived[_LOAD] = _Load(key, sources, findings, dropped)
-    return splits
+@dataclass(frozen=True)
+class NewDataCheck:
+    """A check that the run's folder lacks, and what it is valid for."""
 
+    check: DataCheck
+    keys: set[str]  # of the config as it was given, and as the run records it
+    sources: dict[str, str]  # file -> its hash if it was read, else its size and time
 
-def keep_checked(folder: Path, splits: Splits) -> None:
-    """Store problems from `load_checked` that have passed the checks. A run can do without: a failure is ignored."""
-    load = splits["train"].derived.pop(_LOAD, None) if "train" in splits else None
-    if load is None or splits["train"].nbytes < LEAST_BYTES or not is_own(folder / FILE, SIGNATURE):
-        return
-    states = {split: problems.stored_state(load.unusable[split]) for split, problems in splits.items()}
-    with best_effort(), suppress(RefusedPickle), scratch(folder, FILE) as new:
-        if splits["train"].nbytes > MOST_SHARE * shutil.disk_usage(folder).free:
+    def keep(self, folder: Path) -> None:
+        """Store the check. A run can do without: a failure is ignored."""
+        check = self.check
+        problems = check.data.problems
+        size = problems["train"].nbytes
+        if size < LEAST_BYTES or not is_own(folder / FILE, SIGNATURE):
             return
-        with zipfile.ZipFile(new / FILE, "w") as archive:
-            archive.writestr(KEY, load.key)
-            archive.writestr("state", state := pickle.dumps((load.sources, load.findings, states)))
-            restricted_loads(state, STORABLE)
-            for split, problems in splits.items():
-                with archive.open(split, "w", force_zip64=True) as rows:
-                    problems.store_rows(rows)
-        publish(new / FILE, folder / FILE, replace=True)
+        state = {
+            "sources": self.sources,
+            "splits": {split: members.stored_state() for split, members in problems.items()},
+            "loaded": {name: value for name, value in vars(problems).items() if name != "splits"},
+            "selections": check.data.selections,
+            "check": {name: value for name, value in vars(check).items() if name != "data"},
+        }
+        with best_effort(), suppress(RefusedPickle), scratch(folder, FILE) as new:
+            if size > MOST_SHARE * shutil.disk_usage(folder).free:
+                return
+            with zipfile.ZipFile(new / FILE, "w") as archive:
+                archive.writestr(KEY, " ".join(sorted(self.keys)))
+                archive.writestr("state", pickled := pickle.dumps(state))
+                restricted_loads(pickled, STORABLE)
+                for split, members in problems.items():
+                    with archive.open(split, "w", force_zip64=True) as rows:
+                        members.store_rows(rows)
+            publish(new / FILE, folder / FILE, replace=True)
 
 
-def _reused(file: Path, key: str, files: dict[str, str], begun: Origins | None) -> Splits | None:
-    if not file.is_file():
-        return None
-    try:
-        with zipfile.ZipFile(file) as archive:
-            if archive.read(KEY).decode() != key:
+class DataCheckFile:
+    """The run's data_check.zip, for the source files as they are now. Create this before reading them."""
+
+    def __init__(self, config: Config, command: str, begun: Origins | None) -> None:
+        self._config, self._command, self._begun = config, command, begun
+        self._files = _source_files(config, begun) if command != "eval" else None
+
+    def read(self) -> DataCheck | None:
+        """Return the stored check, unless there is none, or it is stale or damaged."""
+        file = Path(self._config.run.dir, FILE)
+        if self._files is None or not file.is_file():
+            return None
+        try:
+            with zipfile.ZipFile(file) as archive:
+                check = self._read(archive, self._files)
+        except Exception as error:  # a damaged archive can raise any type
+            note(f"{file} can't be used ({error}); the data is checked again", "run.dir")
+            return None
+        if check and origins_in(check.data.problems.origins).items() - (self._begun or {}).items():
+            return None  # the run isn't pinned to this commit or split of a hub data set
+        return check
+
+    def replacement(self, check: DataCheck) -> NewDataCheck | None:
+        """Return what to store of a check that was just made; None if a restart couldn't tell whether it is stale."""
+        files, origins = self._files, check.data.problems.origins
+        if files is None or check.data.problems["train"].nbytes < LEAST_BYTES or not _are_verifiable(origins, files):
+            return None
+        if any(_stamp(Path(file)) != stamp for file, stamp in files.items()):
+            return None
+        sources = {file: origins.get(source_key(file), stamp) for file, stamp in files.items()}
+        recorded = self._config.with_prompt_settings(check.chat_template, check.eval_prompt_tokens)
+        return NewDataCheck(check, {_key(self._config, self._command), _key(recorded, self._command)}, sources)
+
+    def _read(self, archive: zipfile.ZipFile, files: dict[str, str]) -> DataCheck | None:
+        if _key(self._config, self._command) not in archive.read(KEY).decode().split():
+            return None
+        state = restricted_loads(archive.read("state"), STORABLE)
+        if [*state["sources"]] != [*files]:
+            return None
+        for name, content in state["sources"].items():
+            if content != files[name] and content != f"sha256 {sha256(Path(name))}":
                 return None
-            sources, findings, states = restricted_loads(archive.read("state"), STORABLE)
-            if [*sources] != [*files]:
-                return None
-            if any(then != files[name] and then != f"sha256 {sha256(Path(name))}" for name, then in sources.items()):
-                return None
-            splits = {split: Problems.restored(state, archive.open(split)) for split, state in states.items()}
-    except Exception as error:  # a damaged archive can raise any type
-        note(f"{file} can't be used ({error}); the data is checked again", "run.dir")
-        return None
-    if any(origins_in(problems.origins).items() - (begun or {}).items() for problems in splits.values()):
-        return None  # the run isn't pinned to this commit or split of a hub data set
-    for finding in findings:
-        report(finding)
-    return splits
+        splits = {split: Problems.restored(rows, archive.open(split)) for split, rows in state["splits"].items()}
+        return DataCheck(CheckedData(LoadedData(splits, **state["loaded"]), state["selections"]), **state["check"])
 
 
 def _source_files(config: Config, begun: Origins | None) -> dict[str, str] | None:
@@ -162,6 +183,7 @@ def _key(config: Config, command: str) -> str:
         "command": command,
         "config": config.model_dump(exclude={"run", "optim", "learner"}),
         "run": config.run.model_dump(include={"accept", "init_from"}),
+        "sequence limit": config.learner.micro_batch_tokens if command == "sft" else None,
         "tokenizer": {str(file): sha256(file) for file in of_model},
         "code": [sha256(file) for file in sorted(package.rglob("*.py"))],
         "versions": [sys.version, package_versions(_LIBRARIES)],

@@ -22,24 +22,11 @@ SAMPLED_ROWS = 32  # of each source, in which the template's markers are sought
 
 
 def with_prompt_settings(config: Config, problems: Splits, command: str = "train") -> Config:
-    """Return the config with these defaults resolved; as it is on ranks without problems. Raises UserError.
-
-    The problems remember the values, so that rank 0 doesn't repeat its launcher's work.
-    """
-    if not problems:
-        return config
+    """Return the config with data.chat_template and eval.max_prompt_tokens resolved. Raises UserError."""
     config = with_chat_template(with_recorded_settings(config), problems)
-    if config.lora_tokens is None and "train" in problems and any(Path(config.model.path).glob("*.safetensors")):
-        known, of_model = problems["train"].untrained_tokens, config.model.path
-        if of_model not in known:
-            known[of_model] = untrained_tokens(config)
-        config = config.with_prompt_settings(None, None, known[of_model])
     if config.eval.max_prompt_tokens is not None or "eval" not in problems or command == "sft":
         return config
-    derived, key = problems["eval"].derived, ("longest prompt", config.model.path, config.data.model_dump_json())
-    if key not in derived:
-        derived[key] = _longest(config, problems)
-    return config.with_prompt_settings(None, derived[key])
+    return config.with_prompt_settings(None, _longest(config, problems))
 
 
 def with_chat_template(config: Config, problems: Splits) -> Config:
@@ -47,10 +34,14 @@ def with_chat_template(config: Config, problems: Splits) -> Config:
         config = with_recorded_settings(config)
     if config.data.chat_template is not None:
         return config
-    known, key = next(iter(problems.values())).derived, ("chat template", config.model.path)
-    if key not in known:
-        known[key] = _wants_template(config, problems)
-    return config.with_prompt_settings(known[key], None)
+    return config.with_prompt_settings(_wants_template(config, problems), None)
+
+
+def with_lora_tokens(config: Config) -> Config:
+    """Return the config with learner.lora.tokens resolved, if the weights are here. Its chat template must be."""
+    if config.lora_tokens is not None or not any(Path(config.model.path).glob("*.safetensors")):
+        return config
+    return config.with_prompt_settings(None, None, untrained_tokens(config))
 
 
 def with_recorded_settings(config: Config) -> Config:

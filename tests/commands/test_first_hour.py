@@ -94,7 +94,7 @@ def test_init_writes_a_config_that_the_built_in_model_can_train_with():
     config, _ = initialised("built-in", [{"question": question, "answer": answer} for question, answer in SUMS])
     assert config.data.prompt_template == "{problem}" and config.recipe.name == "grpo"
     assert config.run.checkpoint_minutes == 30
-    assert len(check_run(config, "train", resume=False)["train"]) == len(SUMS)
+    assert len(check_run(config, "train", resume=False).problems["train"]) == len(SUMS)
 
 
 def test_init_takes_conversations_that_end_with_the_answer(qwen2):
@@ -109,4 +109,4 @@ def test_init_takes_prompts_alone_and_asks_for_a_reward():
     config, said = initialised("built-in", [{"prompt": question} for question, _ in SUMS])
     assert config.data.answer_key is None and "write the function in reward.name" in said
     Path("my_reward.py").write_text("def score(response, answer):\n    return float(len(response) % 2)\n")
-    assert len(check_run(config, "train", resume=False)["train"]) == len(SUMS)
+    assert len(check_run(config, "train", resume=False).problems["train"]) == len(SUMS)

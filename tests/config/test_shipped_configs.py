@@ -108,7 +108,7 @@ def test_no_check_of_its_data_prompts_or_reward_refuses_it(name, hub, tmp_path, 
     (model / "config.json").write_text(json.dumps(keys))
     few_rows = ["schedule.prompts_per_step=16", "schedule.minibatch_prompts=16"]
     config = load_config(name, [f"model.path={model}", "learner.precision_aware_optimizer=false", *few_rows])
-    assert check_run(config, "eval" if name == "eval_paper" else "train", resume=False, weights=False)["eval"]
+    assert check_run(config, "eval" if name == "eval_paper" else "train", resume=False, weights=False).problems["eval"]
 
 
 @pytest.mark.full

@@ -236,9 +236,10 @@ def test_a_question_that_quotes_the_next_answer_is_not_trained_on(tmp_path):
     ],
 )
 def test_an_odd_row_is_dropped_and_listed(tmp_path, row, words):
-    _, problems = load(write(tmp_path / "rows.jsonl", [{"messages": [ASKED, SAID]}] * 5 + [row]))
-    (dropped,) = problems.unusable
-    assert len(problems) == 5 and dropped.row.endswith(":6") and words in dropped.reason
+    file = write(tmp_path / "rows.jsonl", [{"messages": [ASKED, SAID]}] * 5 + [row])
+    problems = load_splits(DataConfig(train=str(file), chat_template=True), "sft")
+    (dropped,) = problems.unusable["train"]
+    assert len(problems["train"]) == 5 and dropped.row.endswith(":6") and words in dropped.reason
 
 
 @pytest.mark.parametrize(

@@ -8,14 +8,10 @@ from pictures import png
 
 from megarl.config import load_config
 from megarl.data.generators import arithmetic
-from megarl.data.prompts import checked_prompts
-from megarl.data.tasks import copies_in, load_tasks, overlap_metrics
-from megarl.loop.preflight.data import check_data
+from megarl.data.tasks import load_tasks, overlap_metrics, trained_counts
+from megarl.loop.preflight import check_data, check_run
 from megarl.monitoring.logger import summary
-from megarl.run.epochs import counted_epochs
-from megarl.run.models import with_models
 from megarl.runtime.messages.console import PlainConsole
-from megarl.runtime.messages.terminal import findings_of
 
 STORY = (
     "A farmer sells 12 baskets of ripe apples at the market every morning, and each basket holds 7 apples. After the "
@@ -36,7 +32,7 @@ def config_of(train, held_out, *overrides):
 
 
 def copied_rows(train, held_out, *overrides):
-    return [copy.row for copy in copies_in(load_tasks(config_of(train, held_out, *overrides), "train")["train"])]
+    return [copy.row for copy in load_tasks(config_of(train, held_out, *overrides), "train").copies]
 
 
 @pytest.mark.parametrize(
@@ -94,18 +90,20 @@ def test_a_copy_has_the_same_answer_columns_and_images():
 
 def test_copies_are_left_out_and_counted_or_kept_and_reported_beside_the_score():
     rows = [{"question": f"{n}+1=", "answer": n + 1} for n in range(110)]
-    config, splits = config_of(rows[:100], rows[97:], "run.epochs=1"), {}
-    (finding,) = findings_of(lambda: splits.update(check_data(config, "train")))
+    settings = ["run.epochs=1", "data.max_prompt_tokens=16", "rollout.max_response_tokens=8"]
+    checked = check_run(config := config_of(rows[:100], rows[97:], *settings), "train", False)
+    (finding,) = checked.findings
     assert finding.severity == "corrected" and "left 3 of 100 problems out of training" in finding.message
-    assert [row.row for row in splits["train"].unusable] == [f"train.jsonl:{n}" for n in (98, 99, 100)]
-    prompts = checked_prompts(config, "train", arithmetic.tokenizer(), splits["train"])
+    assert [row.row for row in checked.data.unusable(config, "train")] == [f"train.jsonl:{n}" for n in (98, 99, 100)]
+    prompts = checked.data.prompts(checked.config, "train", arithmetic.tokenizer())
     assert [prompt.text for prompt in prompts.prompts] == [row["question"] for row in rows[:97]]
-    assert (prompts.dropped, overlap_metrics(config, splits)) == (0, {})
+    assert (prompts.dropped, trained_counts(config, checked.problems), checked.config.run.steps) == (0, {}, 97)
 
-    kept = config_of(rows[:100], rows[97:], "data.decontaminate=false", "run.epochs=1")
-    assert len(checked_prompts(kept, "train", arithmetic.tokenizer(), splits["train"]).prompts) == 100
-    assert [counted_epochs(with_models(of), "train").run.steps for of in (config, kept)] == [97, 100]
-    metrics = {"eval/avg@8": 0.5, "eval/prompts": 13, "eval/response_length": 1} | overlap_metrics(kept, splits)
+    checked = check_run(config_of(rows[:100], rows[97:], "data.decontaminate=false", *settings), "train", False)
+    kept = checked.config
+    assert len(checked.data.prompts(kept, "train", arithmetic.tokenizer()).prompts) == kept.run.steps == 100
+    metrics = {"eval/avg@8": 0.5, "eval/prompts": 13, "eval/response_length": 1}
+    metrics |= overlap_metrics(kept, trained_counts(kept, checked.problems))
     with (console := PlainConsole(width=200)).capture() as printed:
         console.print(summary(kept, metrics, metrics, 0, 0))
     assert "avg@8 on 13 prompts, 3 of them trained on" in printed.get() and "held-out" not in printed.get()

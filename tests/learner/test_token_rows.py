@@ -16,7 +16,6 @@ from megarl.loop.preflight import check_run
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.storage.weight_files import EMBEDDING, HEAD
 from megarl.run.models import with_models
-from megarl.run.prompt_settings import with_prompt_settings
 from megarl.runtime.storage.formats import migrate_config
 from megarl.types import UserError
 
@@ -54,7 +53,7 @@ def tokens(request, tmp_path, monkeypatch):
 
 def resolved(*overrides):
     config = with_models(load_config("run.yaml", overrides))
-    return with_prompt_settings(config, check_run(config, "sft", False), "sft")
+    return check_run(config, "sft", False).config
 
 
 def test_only_the_templates_untrained_tokens_get_rows(tokens):

@@ -19,6 +19,7 @@ import pytest
 from megarl.commands import doctor
 from megarl.config import load_config, parse_config
 from megarl.config.reward import CodeConfig
+from megarl.data.checked import CheckedData
 from megarl.data.problems import Problem, Problems
 from megarl.data.tasks import load_tasks
 from megarl.loop.preflight import check_reward
@@ -28,10 +29,10 @@ from megarl.rewards.code.compare import prints, returns
 from megarl.rewards.code.sandbox import Sandbox
 from megarl.rewards.pool import Group
 from megarl.rewards.scoring import Batch, Completion
-from megarl.rollout.source import _with_skipped
 from megarl.rollout.task import reward_pool
+from megarl.run.checked_run import CheckedRun
 from megarl.runtime.messages.harmful import Harmful
-from megarl.runtime.messages.terminal import HarmfulFinding, accepting, findings_of
+from megarl.runtime.messages.terminal import HarmfulFinding, accepting, collecting, findings_of
 
 pytestmark = [pytest.mark.processes, pytest.mark.needs("bwrap")]
 
@@ -473,25 +474,27 @@ def test_rows_with_unusable_tests_are_skipped_and_listed_also_outside_the_sample
     vacuous, plain = {"tests": "assert 1"}, {"tests": HARD}
     rows = [plain] * 8 + [vacuous, LACKING, vacuous, plain | {"generated_checker": "print(1)"}]
     config, problems = code_config(check_rows=10), problems_of(rows)
-    counts, dropped = findings_of(lambda: check_reward(config, "train", {"train": problems}))
+    with collecting() as findings:
+        tested = check_reward(config, "train", {"train": problems})
+    counts, dropped = findings
     assert "an empty attempt passes 1," in counts.message and "4 of 12 rows" in dropped.message
-    skipped = _with_skipped(config, {"train": problems}).schedule.skip_prompts
-    assert {*skipped} == {row.row for row in problems.unusable} == {f"rows:{number}" for number in (9, 10, 11, 12)}
+    assert [row.row for row in tested.skipped] == [f"rows:{number}" for number in (9, 10, 11, 12)]
     with pytest.raises(HarmfulFinding, match="4 of 12 rows of data.eval"):
         check_reward(config, "eval", {"eval": problems_of(rows)})
 
 
 def test_doctor_lists_the_faulty_rows_of_all_and_its_advice_leaves_them_out():
     config, problems = code_config(check_rows=0), problems_of([GOOD, {"tests": "assert 1"}, GOOD, UNSOLVED])
-    assert doctor._validation(config, {"train": problems}, None) == {}
-    finding = doctor._validation(config, {"train": problems}, sys.maxsize)["tasks"]
+    data = CheckedData({"train": problems}, {})
+    assert doctor._validation(CheckedRun(config, data), None) == {}
+    finding = doctor._validation(CheckedRun(config, data), sys.maxsize)["tasks"]
     assert finding.message.splitlines()[1:] == [
         "rows:2 (data.train): a program that does nothing passes",
         "rows:4 (data.train): its solution fails: AssertionError",
     ]
     skipped = json.loads(shlex.split(finding.fix)[-1].removeprefix("schedule.skip_prompts="))
     config = config.model_copy(update={"schedule": config.schedule.model_copy(update={"skip_prompts": skipped})})
-    finding = doctor._validation(config, {"train": problems}, sys.maxsize)["tasks"]
+    finding = doctor._validation(CheckedRun(config, data), sys.maxsize)["tasks"]
     assert finding.verdict == "ok" and "2 of 2 reference solutions pass" in finding.message
 
 

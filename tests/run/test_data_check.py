@@ -15,12 +15,12 @@ from megarl.data import prompts
 from megarl.data.chat.tokenizer import policy_tokenizer
 from megarl.data.checks import prompt_checks
 from megarl.data.origins import commit_key, source_key
-from megarl.data.sft.demonstrations import Demonstrations
+from megarl.data.sft import demonstrations
 from megarl.loop.preflight import check_run
+from megarl.loop.preflight import data as data_checks
 from megarl.run import data_check
-from megarl.run.resume import run_folder
 from megarl.runtime.messages.log import forget_messages
-from megarl.runtime.messages.terminal import findings_of
+from megarl.runtime.messages.terminal import collecting
 
 KEPT = Path("run", data_check.FILE)
 ROWS = [{"question": f"{number}+1=", "answer": str(number + 1)} for number in range(100)]
@@ -41,11 +41,16 @@ def passes(tmp_path, monkeypatch):
     write("rows/a.jsonl", [{"question": "1+1=", "answer": "#N/A"}, {"question": "1+" * 200, "answer": "1"}, *ROWS])
     write("held.jsonl", [ROWS[7], {"question": "5+5=", "answer": "10"}])
     made = []
-    for module, name in ((data_check, "load_tasks"), (prompts, "_fitting"), (prompt_checks, "sample_rows")):
+    for module, name in (
+        (data_checks, "load_tasks"),
+        (prompts, "select_fitting"),
+        (demonstrations, "select_fitting"),
+        (prompt_checks, "sample_rows"),
+    ):
 
-        def counted(*arguments, name=name, function=getattr(module, name)):  # noqa: B008, B009
+        def counted(*arguments, name=name, function=getattr(module, name), **options):  # noqa: B008, B009
             made.append(name)
-            return function(*arguments)
+            return function(*arguments, **options)
 
         monkeypatch.setattr(module, name, counted)
     return made
@@ -57,15 +62,16 @@ def config_of(*overrides):
 
 
 def start(passes, *overrides, command="train"):
-    """Return the problems of a start, as rank 0 gets them from its launcher, and all that it has found."""
-    config, checked = config_of(*overrides), []
+    """Return a start's checked run, as rank 0 gets it from its launcher, and all that it has found."""
     passes.clear()
     forget_messages()
-    findings = findings_of(lambda: checked.append(check_run(config, command, resume=True)))
-    problems = pickle.loads(pickle.dumps(checked[0]))
-    with run_folder(config, command, True, problems):
-        rows = {split: ([*of], of.unusable, of.skipped, of.digests, of.previews) for split, of in problems.items()}
-    return problems, (rows, findings)
+    with collecting() as findings:
+        original = check_run(config_of(*overrides), command, resume=True)
+    checked = pickle.loads(pickle.dumps(original))
+    config, data = checked.config, checked.data
+    with checked.holding_folder(command, True):
+        rows = {split: ([*of], data.unusable(config, split), of.digests) for split, of in checked.problems.items()}
+    return checked, ((rows, data.previews, config), findings)
 
 
 TASKS = ["tasks={one: {data: {train: rows}}, two: {data: {train: rows, prompt_template: '0+{problem}'}}}"]
@@ -74,15 +80,14 @@ TASKS = ["tasks={one: {data: {train: rows}}, two: {data: {train: rows, prompt_te
 @pytest.mark.parametrize("overrides", [[], TASKS, ["run.steps=null", "run.epochs=1"]], ids=["plain", "tasks", "epochs"])
 def test_a_restart_reads_no_row_and_finds_what_the_first_start_did(passes, overrides):
     first, found = start(passes, *overrides)
-    assert {*passes} == {"load_tasks", "_fitting", "sample_rows"} and first["train"].unusable and found[1]
+    assert (
+        {*passes} == {"load_tasks", "select_fitting", "sample_rows"} and first.problems.unusable["train"] and found[1]
+    )
     os.utime("rows/a.jsonl")  # as after a copy
     again, found_again = start(passes, *overrides)
     assert passes == [] and found_again == found
-    config = config_of(*overrides)
-    steps = [
-        prompts.checked_prompts(config, "train", policy_tokenizer(config.model), of["train"]).at_step(3, 4, 0)
-        for of in (first, again)
-    ]
+    tokenizer = policy_tokenizer(first.config.model)
+    steps = [run.data.prompts(run.config, "train", tokenizer).at_step(3, 4, 0) for run in (first, again)]
     assert [(one.id, [*one.token_ids]) for one in steps[0]] == [(one.id, [*one.token_ids]) for one in steps[1]]
 
 
@@ -92,10 +97,15 @@ def test_a_restart_of_sft_lists_the_rows_that_its_template_rejects(passes):
     overrides = "data.chat_template=true", "data.eval=null"
     first, found = start(passes, *overrides, command="sft")
     again, found_again = start(passes, *overrides, command="sft")
-    assert passes == [] and found_again == found and again["train"].skipped == {"a.jsonl:6"}
-    config = config_of(*overrides)
-    tokenizer = policy_tokenizer(config.model)
-    assert len({str(Demonstrations(config, tokenizer, of["train"])) for of in (first, again)}) == 1
+    assert passes == [] and found_again == found and again.data.selections == first.data.selections
+    assert [row.row for row in again.data.selections["train"].rejected] == ["a.jsonl:6"]
+
+
+def test_a_restart_from_the_recorded_config_reads_no_row(passes):
+    first, _ = start(passes, "data.chat_template=null")
+    chat_template, limit, _ = first.config.prompt_settings
+    start(passes, f"data.chat_template={chat_template}", f"eval.max_prompt_tokens={limit}")
+    assert passes == []
 
 
 def edit_in_place(name, old, new):
@@ -154,17 +164,17 @@ def test_a_check_may_hold_only_data(passes):
 
 
 def test_rows_with_a_value_that_a_restart_would_refuse_are_not_kept(passes):
-    problems = check_run(config_of(), "train", resume=True)
-    odd = data_check.Problems(problem.replaced(row={"path": Path()}) for problem in problems["train"])
-    odd.derived = problems["train"].derived
+    new = check_run(config_of(), "train", resume=True).new_data_check
+    splits = new.check.data.problems.splits
+    splits["train"] = data_check.Problems(problem.replaced(row={"path": Path()}) for problem in splits["train"])
     Path("run").mkdir()
-    data_check.keep_checked(Path("run"), {**problems, "train": odd})
+    new.keep(Path("run"))
     assert os.listdir("run") == []
 
 
 def test_a_file_that_changes_while_it_is_read_is_not_kept(passes, monkeypatch):
-    load = data_check.load_tasks
-    monkeypatch.setattr(data_check, "load_tasks", lambda *given: (load(*given), write("rows/a.jsonl", ROWS))[0])
+    load = data_checks.load_tasks
+    monkeypatch.setattr(data_checks, "load_tasks", lambda *given: (load(*given), write("rows/a.jsonl", ROWS))[0])
     start(passes)
     assert not KEPT.exists()
 
@@ -178,16 +188,15 @@ def test_a_check_leaves_the_disk_to_checkpoints(passes, monkeypatch):
 def test_a_hub_data_set_is_reused_only_at_the_commit_that_the_run_began_with(passes, monkeypatch):
     def from_hub(*given):
         splits = load(*given)
-        splits["train"].origins |= {commit_key("a/b"): "1" * 40, source_key("a/b"): "1" * 40}
+        splits.origins.update({commit_key("a/b"): "1" * 40, source_key("a/b"): "1" * 40})
         return splits
 
-    load = data_check.load_tasks
-    monkeypatch.setattr(data_check, "load_tasks", from_hub)
+    load = data_checks.load_tasks
+    monkeypatch.setattr(data_checks, "load_tasks", from_hub)
     start(passes)
     for commit, is_reused in ((None, False), ("2" * 40, False), ("1" * 40, True)):
-        passes.clear()
-        data_check.load_checked(config_of(), "train", commit and {commit_key("a/b"): commit})
-        assert passes == ([] if is_reused else ["load_tasks"])
+        file = data_check.DataCheckFile(config_of(), "train", commit and {commit_key("a/b"): commit})
+        assert bool(file.read()) is is_reused
 
 
 def test_a_file_of_the_user_stays(passes):

@@ -12,7 +12,6 @@ from megarl.config import dump_config, load_config
 from megarl.data.tasks import load_tasks
 from megarl.loop.preflight import check_run
 from megarl.run.prompt_settings import with_prompt_settings
-from megarl.run.resume import run_folder
 from megarl.types import UserError
 
 MESSAGES = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "1+2?"}]
@@ -102,11 +101,11 @@ def test_a_begun_run_keeps_what_it_has_recorded(config_of):
     begun = config_of(
         "instruct", "1+2?", "data.eval=test.jsonl", "data.chat_template=false", "eval.max_prompt_tokens=128"
     )
-    with run_folder(begun, "train", False, check_run(begun, "train", False)):
+    with check_run(begun, "train", False).holding_folder("train", False):
         Path("run/config.yaml").write_text(dump_config(begun))
         Path("run/metrics.jsonl").write_text('{"step": 1}\n')
     resumed = config_of("instruct", "1+2?", "data.eval=test.jsonl")
-    assert with_prompt_settings(resumed, check_run(resumed, "train", True)).prompt_settings[:2] == (False, 128)
+    assert check_run(resumed, "train", True).config.prompt_settings[:2] == (False, 128)
     with pytest.raises(UserError, match="data.chat_template=True, but the run to resume has False"):
         check_run(config_of("instruct", "1+2?", "data.eval=test.jsonl", "data.chat_template=true"), "train", True)
 

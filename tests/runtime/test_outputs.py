@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from megarl.config import dump_config, load_config
+from megarl.data.loading import LoadedData
 from megarl.run.eval_store import check_continues
 from megarl.run.resume import check_run_folder, check_unclaimed, recorded_config, run_folder
 from megarl.runtime.files import holder, locked, refusal, write_whole
@@ -118,7 +119,7 @@ def test_a_users_config_and_model_are_not_taken_for_a_run_to_resume(tmp_path):
 
 def record(folder):
     config = load_config("quickstart", [f"run.dir={folder}"])
-    with run_folder(config, "train", resume=False, problems={}):
+    with run_folder(config, "train", resume=False, problems=LoadedData({}, {}, {}, {})):
         write_whole(folder / config_name(folder), dump_config(config))
         write_whole(folder / "versions.json", json.dumps(package_versions()))
     return config

@@ -129,11 +129,12 @@ def test_lists_are_concatenated_and_read_in_order_for_so_many_epochs():
     config = load_config("quickstart", [*settings, "run.epochs=2.5"])
     prompts = prompts_of(config)
     assert [int(one.text[0]) for step in (2, 4) for one in prompts.at_step(step, 4, 0)] == [8, 0, 1, 2, 0, 1, 2, 3]
-    assert (counted_epochs(config, "train").run.steps, counted_epochs(config, "train").run.epochs) == (10, None)
+    counted = counted_epochs(config, len(prompts.prompts)).run
+    assert (counted.steps, counted.epochs) == (10, None)
     assert load_config("quickstart", [*settings, "run.epochs=2", "run.steps=3"]).run.epochs is None
     one_each = [*settings, "schedule.prompts_per_step=1", "schedule.minibatch_prompts=null", "data.train_limit=null"]
     many = load_config("quickstart", [*one_each, "data.train=arithmetic", "data.train_limit=100", "run.epochs=0.07"])
-    assert counted_epochs(many, "train").run.steps == 7  # 0.07 * 100 is more than 7
+    assert counted_epochs(many, 100).run.steps == 7  # 0.07 * 100 is more than 7
 
 
 @pytest.mark.processes

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from megarl.config import DataConfig
-from megarl.data.loading import load_problems
+from megarl.data.loading import load_splits
 from megarl.rewards.choices import LETTERS, letters_of
 from megarl.rewards.math import reference_answer
 from megarl.rewards.pool import RewardPool
@@ -55,7 +55,8 @@ def main() -> None:
     parser.add_argument("--every", type=int, default=1, help="grade every Nth row")
     arguments = parser.parse_args()
     settings = dict(setting.split("=", 1) for setting in arguments.settings)
-    problems = load_problems(DataConfig.model_validate({"train": arguments.source} | settings), "train")
+    loaded = load_splits(DataConfig.model_validate({"train": arguments.source} | settings), "train")
+    problems = loaded["train"]
     answers = [reference_answer(problem.answer) for problem in problems]
     counts, accepted, with_options = Counter[bool](), Counter[bool](), 0
     with RewardPool(lenient=True) as pool:
@@ -82,7 +83,7 @@ def main() -> None:
                             f"{problem.id}: {form}: {response!r:.200} for {problem.answer!r:.80}: {verdict.status}"
                         )
                     )
-    print(f"{len(problems)} rows, {len(problems.unusable)} dropped, {with_options} with options")
+    print(f"{len(problems)} rows, {len(loaded.unusable['train'])} dropped, {with_options} with options")
     print(f"accepted: right {accepted[True]}/{counts[True]}, wrong {accepted[False]}/{counts[False]}")
 
 

@@ -11,7 +11,7 @@ from itertools import islice
 from megarl.config import RewardConfig
 from megarl.config.data import DataConfig
 from megarl.config.reward import CodeConfig
-from megarl.data.loading import load_problems
+from megarl.data.loading import load_splits
 from megarl.rewards.code.cases import Exchanges, Tests, tests_of
 from megarl.rewards.code.program import program_in
 from megarl.rewards.code.rows import is_program, solutions_of
@@ -40,8 +40,9 @@ def submitted(
     pool: RewardPool, reward: RewardConfig, given: argparse.Namespace, counts: Counter[str]
 ) -> Iterator[tuple[str, str, Future[Verdict]]]:
     data = DataConfig(train=given.source, prompt_key=given.prompt_key, answer_key=None, train_split=given.split)
-    problems = load_problems(data, "train", reward=reward)
-    counts["rows"], counts["dropped"] = len(problems), len(problems.unusable)
+    loaded = load_splits(data, "train", reward=reward)
+    problems = loaded["train"]
+    counts["rows"], counts["dropped"] = len(problems), len(loaded.unusable["train"])
     places = range(len(problems))[given.start : given.stop]
     for place in sorted(random.Random(0).sample(places, min(given.sample or len(places), len(places)))):
         prompt = problems[place].as_prompt()

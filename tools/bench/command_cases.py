@@ -37,7 +37,6 @@ from megarl.loop.preflight import check_run
 from megarl.models.family import read_hf_config
 from megarl.models.storage.dequantize import dequantize
 from megarl.recipes.published import SFT
-from megarl.run.resume import run_folder
 from megarl.runtime.storage.io_progress import fsync
 from megarl.samples.reader import run_file
 from megarl.samples.table import StoredSample, as_line
@@ -224,7 +223,7 @@ def started(folder: Path, again: bool = False) -> Work:
     config = load_config("quickstart", run_keys(folder))
 
     def work() -> None:
-        with run_folder(config, "train", True, check_run(config, "train", resume=True)):
+        with check_run(config, "train", resume=True).holding_folder("train", True):
             pass
 
     if again:

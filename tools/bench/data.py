@@ -84,7 +84,8 @@ def reading(config: Config, command: str, found: Path) -> dict[str, Any]:
 
 def checks(config: Config, command: str, found: Path) -> dict[str, Any]:
     from megarl.data.chat.tokenizer import load_tokenizer
-    from megarl.loop.preflight import check_data, check_prompts, check_reward
+    from megarl.loop.preflight.data import check_data, check_prompts
+    from megarl.loop.preflight.rewards import check_reward
 
     load_tokenizer(config.model.path)  # its imports and memory have nothing to do with the rows
     laps = Laps()

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,13 +18,12 @@ from megarl.commands.rehearsal.report import conclusions, phase_table, unfilled
 from megarl.commands.rehearsal.sampler import WorstCaseSampler
 from megarl.config import Config
 from megarl.config.sharing import uncounted_branches
-from megarl.data.loading import Splits
 from megarl.loop.job import Job
 from megarl.loop.state import TrainState
 from megarl.models.family import is_recurrent
 from megarl.rollout.engines.replica import RolloutError
+from megarl.run.checked_run import CheckedRun
 from megarl.run.metrics_file import trained_steps
-from megarl.run.prompt_settings import with_prompt_settings
 from megarl.run.stopping import Reason, Stop
 from megarl.runtime import phases
 from megarl.runtime.processes import had_oom_kill
@@ -34,16 +34,17 @@ STEPS = 2  # optimizer state and NCCL's buffers appear in the first
 MARKED = {"weight_sync": "weight sync", "checkpoint": "checkpoint", "saving": "checkpoint write", "export": "export"}
 
 
-def rehearse(config: Config, problems: Splits) -> None:
+def rehearse(given: Config, checked: CheckedRun | None) -> None:
     """Rehearse a config whose run.dir is a `rehearsal_folder`, and print the report. Collective.
 
     Raises RehearsalFailed after an OOM, or if an engine has died.
     """
-    job = Job(worst_case(with_prompt_settings(config, problems)), resume=False)
+    job = Job(given, checked and replace(checked, config=worst_case(checked.config)), resume=False)
+    config = checked.config if checked else given  # of the whole run, which the report is about
     with job, closing(PhaseMeter(job.mesh.device)) as meter:
         job.stop = NoStop(job.log.folder, Path(config.model.path), job.mesh)
         try:
-            with RehearsalTrainer(job, problems, meter) as trainer, phases.marked_by(trainer.mark):
+            with RehearsalTrainer(job, meter) as trainer, phases.marked_by(trainer.mark):
                 run_steps(job, trainer, resume=False)
         except Exception as error:
             words, phase = f"{type(error).__name__}: {error}", meter.failed or meter.current
@@ -96,9 +97,9 @@ class RehearsalTrainer(Trainer):
 
     checks_on_any_device = True
 
-    def __init__(self, job: Job, problems: Splits, meter: PhaseMeter) -> None:
+    def __init__(self, job: Job, meter: PhaseMeter) -> None:
         self._meter = meter
-        super().__init__(job, TrainState(), problems, WorstCaseSampler)
+        super().__init__(job, TrainState(), WorstCaseSampler)
         self.evidence.is_kept = False
         self.log.trends = None  # its responses are all truncated on purpose
         self.callbacks.is_trial = True

@@ -13,7 +13,6 @@ from megarl.commands.rehearsal.diagnosis import RehearsalFailed
 from megarl.commands.rehearsal.trainer import NoStop, worst_case
 from megarl.config import Config
 from megarl.data.chat.tokenizer import policy_tokenizer
-from megarl.data.loading import Splits
 from megarl.learner.checks.agreement import probe_policy
 from megarl.learner.checks.mismatch_limits import MismatchError
 from megarl.learner.learner import Learner
@@ -35,7 +34,7 @@ from megarl.rollout.engines.adapters import policy_manifest
 from megarl.rollout.probes import choose_probe_prompts, generate_probe
 from megarl.rollout.sampler import training_sampling
 from megarl.rollout.source import RolloutSource
-from megarl.run.prompt_settings import with_prompt_settings
+from megarl.run.checked_run import CheckedRun
 from megarl.runtime.machine import gpu_capability
 from megarl.types import SampleGroup, UserError
 
@@ -56,15 +55,19 @@ class Measurement:
         return f"{self.speed:,.0f} tokens/s, {self.acceptance:.2f} per decode step, mismatch {self.mismatch:.2g}"
 
 
-def tune(config: Config, problems: Splits, minutes: float) -> None:
+def tune(given: Config, checked: CheckedRun | None, minutes: float) -> None:
     """Time the config, then each setting on top of those that have won, and print their overrides. Collective.
 
     The config's run.dir is a `rehearsal_folder`. Raises RehearsalFailed if nothing could be measured.
     """
-    deadline, config = time.monotonic() + 60 * minutes, worst_case(with_prompt_settings(config, problems))
-    as_in_training = {"temperature": config.rollout.temperature, "top_p": 1.0, "top_k": 0}  # for `probe_policy`
-    with Job(config.with_settings(eval=as_in_training, rollout={"verify_every": 0}), resume=False) as job:
-        config, job.stop = job.config, NoStop(job.log.folder, Path(config.model.path), job.mesh)
+    deadline = time.monotonic() + 60 * minutes
+    if checked:
+        as_in_training = {"temperature": given.rollout.temperature, "top_p": 1.0, "top_k": 0}  # for `probe_policy`
+        timed = worst_case(checked.config).with_settings(eval=as_in_training, rollout={"verify_every": 0})
+        checked = replace(checked, config=timed)
+    with Job(given, checked, resume=False) as job:
+        config = job.config
+        job.stop = NoStop(job.log.folder, Path(config.model.path), job.mesh)
         hf_config = read_hf_config(config.model.path)
         learner = Learner(config, config.recipe, hf_config, job.mesh, temperature=config.rollout.temperature)
         run = Run(config, learner.arch, gpu_capability())
@@ -77,7 +80,7 @@ def tune(config: Config, problems: Splits, minutes: float) -> None:
             try:
                 trial_run = replace(run, config=with_overrides(config, overrides))
                 check_engines(trial_run)
-                with Trial(trial_run.config, job, problems, learner, deadline) as trial:
+                with Trial(trial_run.config, job, learner, deadline) as trial:
                     measured = trial.measure(best.token_limit if best else None, len(settings))
             except (UserError, RehearsalFailed, MismatchError) as error:
                 job.log.say(f"{setting.name}: dropped: {error}")
@@ -99,13 +102,13 @@ def tune(config: Config, problems: Splits, minutes: float) -> None:
 class Trial(RolloutSource):
     """Engines with one choice of settings. If one of them fails, or the time is up, all ranks raise RehearsalFailed."""
 
-    def __init__(self, config: Config, job: Job, problems: Splits, learner: Learner, deadline: float) -> None:
+    def __init__(self, config: Config, job: Job, learner: Learner, deadline: float) -> None:
         self._learner, self._deadline, self._began = learner, deadline, time.monotonic()
         self._errors: list[Exception] = []
         if job.mesh.broadcast(self._began > deadline):
             raise RehearsalFailed(OUT_OF_TIME)
         manifest = policy_manifest(config, learner.arch)
-        super().__init__(config, job.mesh, problems, policy_tokenizer(config.model), manifest, job.log)
+        super().__init__(config, job.mesh, job.data, policy_tokenizer(config.model), manifest, job.log)
         self.on_error, self.should_stop = self._errors.append, lambda: bool(self._failure())
 
     def measure(self, token_limit: int | None, later_trials: int) -> Measurement:

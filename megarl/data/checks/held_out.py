@@ -9,10 +9,10 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Set
 from difflib import SequenceMatcher
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any
 
 from megarl.data.decontamination import Instructions, plain
-from megarl.data.problems import Problem, Problems
+from megarl.data.problems import Copy, Problem, Problems
 
 _SAMPLED_ROWS = 1000  # of a source, to find its instructions
 _SCREENED = 64  # up to so many evaluation problems with one answer, their clues are faster than a text's forms
@@ -27,13 +27,6 @@ _INTEGER = re.compile(r"0*([0-9]+)(?:\.0*)?")
 _NUMBER, _WORD = re.compile(r"[0-9]+"), re.compile(r"[a-z]+")
 _NOT_DIGITS = bytes(set(range(256)) - set(b"0123456789"))
 _LABEL = re.compile(r"(?i)(\w+_)?(u?u?id|idx|index|split|source)|extra_info")  # columns in which copies differ
-
-
-class Copy(NamedTuple):
-    row: int  # among the training problems
-    id: str
-    source: str
-    original: Problem  # of the evaluation
 
 
 def trained_copies(train: Problems, evaluation: Problems, playing: Set[str] = frozenset()) -> list[Copy]:
@@ -54,7 +47,7 @@ def trained_copies(train: Problems, evaluation: Problems, playing: Set[str] = fr
         compares_rows = not problem.answer or problem.task in playing
         for original in originals.with_text_of(problem, instructions[problem.source]):
             if _has_same_content(problem, original, compares_rows):
-                copies.append(Copy(row, problem.id, problem.source, original))
+                copies.append(Copy(row, problem.id, problem.source, original.id, original.source))
     return copies
 
 

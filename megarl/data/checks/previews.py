@@ -1,9 +1,14 @@
 """Show one prompt of each source as the policy reads it, with its ground truth as the reward understands it."""
 
+from collections.abc import Iterator
 from typing import Any
 
+import numpy as np
+
 from megarl.config import Config, RewardConfig
-from megarl.data.problems import Problems
+from megarl.data.checked import CheckedData
+from megarl.data.loading import Split
+from megarl.data.problems import Problem
 from megarl.data.prompts import prompt_texts
 from megarl.plugins.loader import terms
 from megarl.rewards.explanations import explained
@@ -14,19 +19,28 @@ MAX_PROMPT = 6000  # characters that are shown; a longer prompt loses its middle
 MAX_TRUTH = 400
 
 
-def previews_of(config: Config, command: str, problems: Problems, tokenizer: Any) -> dict[str, str]:
-    """Return a text for each source, about its first usable problem."""
+def previews_of(config: Config, command: str, data: CheckedData, tokenizer: Any) -> dict[str, str]:
+    """Return a text about the first problem that the run uses of each source, by a title with its split."""
     previews = {}
-    for source, index in problems.firsts.items():
-        usable = (problems[i] for i in range(index, len(problems)) if problems[i].id not in problems.skipped)
-        problem = next(usable, problems[index])
+    for split, problem in _first_problems(data):
         task = config.of_tasks[problem.task]
         (prompt,) = prompt_texts(task.data, [problem], tokenizer)
         scope = ", before the environment adds to it" if task.environment.has_episodes else ""
         truths = [f"Response: {problem.answer}"] if command == "sft" else _truths(task.reward, problem.as_prompt())
         lines = [f"Prompt of {problem.id}{scope}:", shortened(prompt, MAX_PROMPT)]
-        previews[source] = printable("\n".join([*lines, *(shortened(truth, MAX_TRUTH) for truth in truths)]))
+        lines += [shortened(truth, MAX_TRUTH) for truth in truths]
+        previews[printable(f"data.{split}: {problem.source}")] = printable("\n".join(lines))
     return previews
+
+
+def _first_problems(data: CheckedData) -> Iterator[tuple[Split, Problem]]:
+    skipped = {row.row for row in data.skipped}
+    for split, problems in data.problems.items():
+        selected = np.frombuffer(data.selections[split].rows, np.int64)
+        for rows in problems.by_source().values():
+            candidates = (problems[int(row)] for row in selected[(selected >= rows.start) & (selected < rows.stop)])
+            usable = (problem for problem in candidates if split == "eval" or problem.id not in skipped)
+            yield split, next(usable, problems[rows.start])
 
 
 def _truths(reward: RewardConfig, prompt: Prompt) -> list[str]:

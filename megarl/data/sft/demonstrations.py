@@ -2,7 +2,8 @@
 
 import json
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
+from dataclasses import replace
 from functools import lru_cache, partial
 from itertools import pairwise
 from typing import Any
@@ -19,7 +20,7 @@ from megarl.data.chat.turn_frame import frame
 from megarl.data.checks import unusable
 from megarl.data.loading import Split, load_splits
 from megarl.data.problems import Problems, Unusable
-from megarl.data.prompts import load_prompts, prompt_texts
+from megarl.data.prompts import Selection, load_prompts, prompt_texts, select_fitting
 from megarl.data.sft.rendered_turns import LOST_REASONING, THINKING_OFF, Row, Run, Writer
 from megarl.models.family import architecture, read_hf_config
 from megarl.plugins.images import images_of
@@ -171,30 +172,42 @@ def token_limits(config: Config) -> tuple[int, int, int]:
     return prompt, response, room
 
 
+def select_demonstrations(
+    config: Config, split: Split, tokenizer: Any, problems: Problems, left_out: Set[int] = frozenset()
+) -> Selection:
+    """Select the rows within the token limits that the chat template can write, and report the others."""
+    prompt_limit, limit, room = token_limits(config)
+    data = config.data.model_copy(update={"max_prompt_tokens": prompt_limit})
+    targets = targets_for(data, tokenizer)
+    setting = "data.train" if split == "train" else "data.validation"
+    fits = partial(targets.fits, limit=limit, room=room)
+    selection = select_fitting(data, setting, tokenizer, problems, fits, left_out=left_out)
+    written = len(problems) - len(targets.rejected)
+    unusable.report(targets.rejected, written, setting, "use a model whose chat template takes them")
+    return replace(selection, rejected=targets.rejected, losses=targets.losses)
+
+
 class Demonstrations:
     """Rows to train or validate on, tokenised when they are used; those over the token limits are dropped."""
 
     def __init__(
-        self, config: Config, tokenizer: Any, problems: Problems | None = None, split: Split = "train"
+        self,
+        config: Config,
+        tokenizer: Any,
+        problems: Problems | None = None,
+        split: Split = "train",
+        selection: Selection | None = None,
     ) -> None:
+        """Without a `selection`, this takes a pass over all rows."""
         self._config = config
-        prompt_limit, limit, self.room = token_limits(config)
+        prompt_limit, _, self.room = token_limits(config)
         data = config.data.model_copy(update={"max_prompt_tokens": prompt_limit})
         self._targets = targets_for(data, tokenizer)
         problems = load_splits(config.data, "sft")[split] if problems is None else problems
-        rule = config.model.path, limit, self.room
-        setting = "data.train" if split == "train" else "data.validation"
-        fits = partial(self._targets.fits, limit=limit, room=self.room)
+        self.selection = selection or select_demonstrations(config, split, tokenizer, problems)
         self.prompts = load_prompts(
-            data, split, tokenizer, problems, fits, known_as=rule, setting=setting, with_tokens=not data.chat_template
+            data, split, tokenizer, problems, self.selection, with_tokens=not data.chat_template
         )
-        noted = "losses", rule, config.data.model_dump_json()  # by `fits`, which isn't called a second time
-        of_fits = problems.derived.setdefault(noted, (self._targets.losses, self._targets.rejected))
-        self._targets.losses, rejected = of_fits
-        rejected = [row for row in rejected if row.row not in problems.skipped]
-        unusable.report(rejected, len(problems) - len(rejected), setting, "use a model whose chat template takes them")
-        problems.unusable += rejected
-        problems.skipped.update(row.row for row in rejected)
         if split == "train":
             what = "demonstrations of data.train that fit the token limits"
             self.prompts.check_step(config.schedule.prompts_per_step, what, self.limits)
@@ -213,12 +226,12 @@ class Demonstrations:
     @property
     def serious_losses(self) -> dict[str, tuple[int, str]]:
         """Those of the `warnings` with which the model learns something else than the rows show."""
-        losses = self._targets.losses.items()
+        losses = self.selection.losses.items()
         return {loss: rows for loss, rows in losses if loss.startswith((LOST_REASONING, THINKING_OFF))}
 
     @property
     def warnings(self) -> list[str]:
-        return [f"{count} rows, first {first}: {loss}" for loss, (count, first) in self._targets.losses.items()]
+        return [f"{count} rows, first {first}: {loss}" for loss, (count, first) in self.selection.losses.items()]
 
     def at_step(self, step: int) -> Sequences:
         """Return the sequences of a training step."""

@@ -22,31 +22,29 @@ from megarl.runtime.libraries.versions import package_versions
 from megarl.runtime.storage.holders import device_of
 from megarl.types import UserError
 
-_COUNTED = {"steps", "epochs", "every_epoch", "checkpoint_every", "keep_every", "export_every", "evaluate_every"}
 FIXES = {
     "the config": "start every node with the same file and arguments",
     "a file": "give every node the same files",
 }
 
 
-def join_run(config: Config, resume: bool) -> tuple[Mesh, CheckpointStore, Path | None]:
-    """Check all ranks; return their mesh, the run's checkpoints and the one to resume from, if any. Collective."""
-    check_precision(config.model.precision)
-    if config.rollout.placement == "ray":
+def join_run(given: Config, resolved: Config | None) -> tuple[Config, Mesh, CheckpointStore]:
+    """Check that all ranks were `given` one run; return rank 0's `resolved` config, their mesh and the checkpoints.
+
+    Collective. Other ranks pass None for `resolved`.
+    """
+    check_precision(given.model.precision)
+    if given.rollout.placement == "ray":
         reach_ray_engines()
-    mesh = Mesh(config.learner, Path(config.run.dir))
-    config = config.with_prompt_settings(*mesh.broadcast(config.prompt_settings))
-    check_ranks(with_counted_epochs(config, mesh), mesh)
-    store = _checkpoint_store(config, mesh)
-    return mesh, store, store.latest() if resume else None
+    mesh = Mesh(given.learner, Path(given.run.dir))
+    check_ranks(given, mesh)
+    config = _with_own_folders(mesh.broadcast(resolved), given)
+    return config, mesh, _checkpoint_store(config, mesh)
 
 
-def with_counted_epochs(config: Config, mesh: Mesh) -> Config:
-    """Return the config with the steps of run.epochs and run.every_epoch, which only rank 0 has counted. Collective."""
-    run, counted = config.run, mesh.broadcast(config.run.model_dump(include=_COUNTED))
-    if not (run.epochs or run.every_epoch):
-        return config
-    return config.with_settings(run=counted)
+def _with_own_folders(resolved: Config, given: Config) -> Config:
+    """Return rank 0's config with this node's folders of the models: each node may have its own cache of the hub."""
+    return resolved.model_copy(update={"model": given.model}).with_settings(rollout={"drafter": given.rollout.drafter})
 
 
 def _checkpoint_store(config: Config, mesh: Mesh) -> CheckpointStore:

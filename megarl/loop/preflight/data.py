@@ -1,47 +1,41 @@
-"""The checks of a run's problems, the prompts that they become, and the reward on them."""
+"""The checks of a run's problems, and of the prompts that they become."""
 
-import subprocess
 import sys
 from collections import Counter
-from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
-from functools import partial, wraps
 from typing import Any
 
 from megarl.config import Config
-from megarl.config.scores import ambiguity, penalty_decides, raw_threshold
-from megarl.config.tasks import about, naming, unused_keys
+from megarl.config.tasks import unused_keys
 from megarl.data.chat.tokenizer import policy_tokenizer
+from megarl.data.checked import CheckedData
 from megarl.data.checks.unusable import FEW_SHARE
 from megarl.data.checks.unusable import FILE as UNUSABLE
-from megarl.data.loading import Splits
-from megarl.data.problems import Problems, Unusable
-from megarl.data.prompts import PromptSet, checked_prompts, longest_prompt
-from megarl.data.tasks import copies_in, each_task, left_out
-from megarl.loop.preflight.services import impatient, unless_down
-from megarl.loop.preflight.task_validation import check_code_rows
+from megarl.data.loading import LoadedData, Split, Splits
+from megarl.data.problems import Problems
+from megarl.data.prompts import PromptSet, Selection, checked_prompts, longest_prompt, select_prompts
+from megarl.data.tasks import load_tasks
+from megarl.loop.preflight.services import check_python, unless_down
+from megarl.loop.preflight.tasks import of_each_task
 from megarl.models.family import read_hf_config
-from megarl.plugins.loader import gives_scores, terms
-from megarl.rewards import needs_rows
-from megarl.rewards.trial import first_of_each_kind, try_reward
-from megarl.run.data_check import load_checked
-from megarl.run.prompt_settings import prompt_room
+from megarl.plugins.loader import terms
+from megarl.run.prompt_settings import prompt_room, with_prompt_settings
 from megarl.run.resume import begun_origins
+from megarl.runtime.messages.checklist import Checklist
 from megarl.runtime.messages.harmful import Harmful
 from megarl.runtime.messages.log import ADVICE, CORRECTED
-from megarl.runtime.messages.terminal import HarmfulFinding, findings_of, harmful, note, report, warn
-from megarl.types import ServiceDown, UserError
-
-Check = Callable[[Config, str, Splits], None]  # of a config, for a command
+from megarl.runtime.messages.terminal import harmful, warn
+from megarl.types import UserError
 
 
-def check_data(config: Config, command: str) -> Splits:
-    """Return the problems of each split that the command uses. Raises UserError for what can't be read."""
+def check_data(config: Config, command: str, problems: LoadedData | None = None) -> LoadedData:
+    """Return the problems of each split that the command uses, unless they are given. Raises UserError."""
     if unused := unused_keys(config):
         words = f"{', '.join(unused)}: no task inherits this top-level setting; set it as tasks.NAME.{unused[0]}"
         harmful(Harmful.UNUSED_SETTING, words, unused[0])
-    problems = load_checked(config, command, begun_origins(config))
+    if problems is None:
+        problems = load_tasks(config, command, begun_origins(config))
     needs_images = config.data.images and not config.has_episodes  # which may bring their own
     if needs_images and not any(problem.images for members in problems.values() for problem in members):
         warn(
@@ -54,24 +48,20 @@ def check_data(config: Config, command: str) -> Splits:
             f"schedule.prompts_per_step={config.schedule.prompts_per_step} is more than the {len(problems['train'])} "
             f"rows of {'the tasks' if config.tasks else f'data.train={config.data.train}'}; use at most that"
         )
-    if problems.keys() >= {"train", "eval"}:
+    if problems.copies:
         _check_held_out(config, problems)
     return problems
 
 
-def of_each_task(check: Check) -> Check:
-    """Run a check of one task on each, and name the task in what it says."""
-
-    @wraps(check)
-    def checked(config: Config, command: str, problems: Splits) -> None:
-        if not config.tasks:
-            return check(config, command, problems)
-        for name, task, own in each_task(config, problems):
-            with naming(name):
-                for finding in findings_of(partial(check, task, command, own)):
-                    report(replace(finding, message=about(name, finding.message)))
-
-    return checked
+def check_rows(
+    checks: Checklist, config: Config, command: str, problems: LoadedData
+) -> tuple[Config, CheckedData] | None:
+    """Decide how the problems become prompts, check those, and select the ones that fit. None after an error."""
+    with checks.check() as outcome:
+        config = with_prompt_settings(config, problems, command)
+        check_prompts(config, command, problems)
+        selections = check_lengths(config, command, problems)
+    return (config, CheckedData(problems, selections)) if outcome.is_complete else None
 
 
 @of_each_task
@@ -81,7 +71,7 @@ def check_services(config: Config, command: str, problems: Splits) -> None:
     from megarl.rollout.teacher.served import check_teacher
 
     if config.environment.has_episodes and command != "sft":
-        _check_python("environment.python", config.environment.python, config.environment.name != "calculator")
+        check_python("environment.python", config.environment.python, config.environment.name != "calculator")
         with unless_down(config):
             check_episodes(config, problems)
     if config.teacher and command == "train" and "train" in problems:
@@ -89,59 +79,48 @@ def check_services(config: Config, command: str, problems: Splits) -> None:
             check_teacher(config, policy_tokenizer(config.model))
 
 
-def _check_python(key: str, python: str | None, is_used: bool) -> None:
-    if python is None:
-        return
-    if not is_used:
-        return warn(ADVICE, f"{key} is ignored: it runs only functions of yours", key)
-    try:
-        command = [python, "-I", "-c", "import sys; print(sys.version_info >= (3, 11))"]
-        done = subprocess.run(command, capture_output=True, timeout=60, stdin=subprocess.DEVNULL)
-    except (OSError, subprocess.TimeoutExpired) as error:
-        raise UserError(
-            f"{key}={python} can't be run ({error}); name an interpreter, such as VENV/bin/python"
-        ) from None
-    if done.stdout.split()[-1:] != [b"True"]:
-        raise UserError(f"{key}={python} is not Python 3.11 or later; name another interpreter")
-
-
 @of_each_task
 def check_prompts(config: Config, command: str, problems: Splits) -> None:
-    """Check what templates and tokenizer make of the problems, and of a response that the reward would accept."""
+    """Check what templates and tokenizer make of the problems."""
     from megarl.data.checks import prompt_checks as faithful
-    from megarl.rollout.decoding import Reader
-    from megarl.rollout.multi_turn.parsing import Parser
 
     tokenizer = policy_tokenizer(config.model)
     vocabulary = read_hf_config(config.model.path).vocab_size
     warnings = []
     for members in problems.values():
-        check = partial(faithful.check_prompts, config.data, members, tokenizer, vocabulary, command == "sft")
-        warnings += members.remembered(("prompts", config.model.path, config.data.model_dump_json(), command), check)
+        warnings += faithful.check_prompts(config.data, members, tokenizer, vocabulary, command == "sft")
     if command != "sft":
         _check_asks_for_tags(config, problems, tokenizer)
-        reader = Reader(config, tokenizer)
-        if config.learns_from_rewards or "eval" in problems:
-            reader.check(config)
-        if config.environment.has_episodes:
-            with closing(Parser(config, reader)) as parser:
-                parser.check()
     for warning in dict.fromkeys(warnings):
         warn(ADVICE, warning)
 
 
-def _check_held_out(config: Config, problems: Splits) -> None:
-    """Report the training problems that are copies of evaluation problems."""
-    train, copies = problems["train"], copies_in(problems["train"])
-    if not copies:
+@of_each_task
+def check_parsers(config: Config, command: str, problems: Splits) -> None:
+    """Check what the tokenizer and the parser of tool calls make of a response that the reward would accept."""
+    from megarl.rollout.decoding import Reader
+    from megarl.rollout.multi_turn.parsing import Parser
+
+    if command == "sft":
         return
-    originals = {(copy.original.source, copy.original.id) for copy in copies}
+    reader = Reader(config, policy_tokenizer(config.model))
+    if config.learns_from_rewards or "eval" in problems:
+        reader.check(config)
+    if config.environment.has_episodes:
+        with closing(Parser(config, reader)) as parser:
+            parser.check()
+
+
+def _check_held_out(config: Config, problems: LoadedData) -> None:
+    """Report the training problems that are copies of evaluation problems."""
+    train, copies = problems["train"], problems.copies
+    originals = {(copy.original_source, copy.original_id) for copy in copies}
     overlap = f"{len(originals)} of the {len(problems['eval'])} evaluation problems"
-    example = f"such as {copies[0].original.id} as {copies[0].id}"
+    example = f"such as {copies[0].original_id} as {copies[0].id}"
     if not config.data.decontaminate:
         words = f"{overlap} are also trained on, {example}; their results are not held-out (data.decontaminate=false)"
         return warn(ADVICE, words, "data.decontaminate")
-    dropped = left_out(config.data, train).values()
+    dropped = {copy.row: copy for copy in copies}.values()
     lost = Counter(copy.source for copy in dropped)
     for source, rows in train.by_source().items():
         words = (
@@ -153,7 +132,6 @@ def _check_held_out(config: Config, problems: Splits) -> None:
             raise UserError(words)
         if lost[source] > max(FEW_SHARE * len(rows), 1):
             harmful(Harmful.EVALUATION_OVERLAP, words, "data.eval")
-    train.unusable += [Unusable(copy.source, copy.id, f"a copy of {copy.original.id} of data.eval") for copy in dropped]
     words = f"left {len(dropped)} of {len(train)} problems out of training, as copies of {overlap}, {example}"
     warn(CORRECTED, f"{words}; they are listed in run.dir/{UNUSABLE}", "data.decontaminate")
 
@@ -176,23 +154,26 @@ def _check_asks_for_tags(config: Config, problems: Splits, tokenizer: Any) -> No
             )
 
 
-def check_lengths(config: Config, command: str, problems: Splits) -> None:
-    """Check that the token limits leave enough of every set. The problems remember which of them fit."""
+def check_lengths(config: Config, command: str, problems: LoadedData) -> dict[Split, Selection]:
+    """Select the problems within the token limits, and check that these leave enough of every set."""
     from megarl.loop.preflight.demonstrations import check_demonstrations
 
     tokenizer = policy_tokenizer(config.model)
+    if command == "sft":
+        if config.schedule.skip_prompts:
+            warn(ADVICE, "schedule.skip_prompts is ignored: it acts only in megarl train", "schedule.skip_prompts")
+        return {split: check_demonstrations(config, tokenizer, problems, split) for split in problems}
+    selections = {}
     for split, members in problems.items():
-        if command == "sft":
-            check_demonstrations(config, tokenizer, members, split)
-            if split == "train" and config.schedule.skip_prompts:
-                warn(ADVICE, "schedule.skip_prompts is ignored: it acts only in megarl train", "schedule.skip_prompts")
-            continue
-        prompts = checked_prompts(config, split, tokenizer, members)
+        left_out = problems.left_out(config.data) if split == "train" else set()
+        selections[split] = select_prompts(config, split, tokenizer, members, left_out)
+        prompts = checked_prompts(config, split, tokenizer, members, selections[split])
         if split == "train":
             _check_dropped(config, tokenizer, members, prompts)
             _check_skipped(config, members, len(prompts.prompts))
         else:
             _check_coverage(config, tokenizer, members, prompts)
+    return selections
 
 
 def _check_dropped(config: Config, tokenizer: Any, problems: Problems, prompts: PromptSet) -> None:
@@ -225,13 +206,11 @@ def _check_coverage(config: Config, tokenizer: Any, problems: Problems, prompts:
         harmful(Harmful.PARTIAL_EVALUATION, f"{words}, and would be left out of its results; {fix}", key)
 
 
-def add_previews(config: Config, command: str, problems: Splits) -> None:
-    """Render a prompt of each source, for megarl doctor and for the run's folder."""
+def with_previews(config: Config, command: str, data: CheckedData) -> CheckedData:
+    """Return the data with a rendered prompt of each source, for megarl doctor and for the run's folder."""
     from megarl.data.checks.previews import previews_of
 
-    tokenizer = policy_tokenizer(config.model)
-    for members in problems.values():
-        members.previews = previews_of(config, command, members, tokenizer)
+    return replace(data, previews=previews_of(config, command, data, policy_tokenizer(config.model)))
 
 
 def _check_skipped(config: Config, problems: Problems, fitting: int) -> None:
@@ -246,72 +225,3 @@ def _check_skipped(config: Config, problems: Problems, fitting: int) -> None:
             f"schedule.skip_prompts leaves {max(fitting - len(skipped), 0)} prompts, too few for "
             f"schedule.prompts_per_step={count}; skip fewer"
         )
-
-
-@of_each_task
-def check_reward(config: Config, command: str, problems: Splits) -> None:
-    """Check that a worker can import the user's function, as in the run, and that the reward can use the references."""
-    from megarl.rewards.countdown import parse_reference
-    from megarl.rewards.references import CHECKED, report_unmatchable
-    from megarl.rollout.task import reward_pool
-
-    if command == "sft":
-        return
-    _check_python("reward.python", config.reward.python, ":" in config.reward.name)
-    if doubt := ambiguity(config.reward) or penalty_decides(config.reward):
-        if config.reward.correct_at == 1:  # any other threshold was chosen for this sum
-            raise UserError(doubt)
-        warn(ADVICE, doubt, "reward.correct_term")
-    if words := raw_threshold(config.reward):
-        note(words, "reward.correct_at")
-    may_be_unused = config.environment.may_replace(config.reward.name)
-    compares = set() if may_be_unused else CHECKED.keys() & terms(config.reward.name).keys()
-    unanswered = [split for split, members in problems.items() if compares and not members[0].answer]
-    if "eval" in unanswered or unanswered and config.learns_from_rewards:
-        other = ", or remove data.eval" if command == "train" and not config.learns_from_rewards else ""
-        raise UserError(
-            f"reward.name={config.reward.name} compares with answers, but data.answer_key=null; name their "
-            f"column{other}"
-        )
-    problems = {split: members for split, members in problems.items() if split not in unanswered}  # not graded
-    if "code" in terms(config.reward.name):
-        check_code_rows(config, problems)
-    if config.reward.name != "code" and (gives_scores(config.reward.name) or needs_rows(config.reward.name)):
-        size = config.schedule.samples_per_prompt if ":" in config.reward.name else 1
-        say = partial(note, key="reward.name")
-        example = next((members[0].as_prompt() for members in problems.values()), None)
-        with (
-            unless_down(config, "check the server, its URL, model and key"),
-            reward_pool(impatient(config.reward), say=say, example=example) as pool,
-        ):
-            pool.check()
-            for name, loaded in pool.loaded.items():
-                if loaded.is_warning:
-                    harmful(Harmful.REWARD_ARGUMENT, f"reward {name} {loaded.call}", "reward.name")
-                elif loaded.call:
-                    note(f"reward {name} {loaded.call}", "reward.name")
-            for split, members in problems.items():
-                tried = partial(
-                    try_reward, pool, config.reward.name, f"data.{split}", size=size, steps=config.run.steps
-                )
-                first, *others = first_of_each_kind(members)
-                tried(first)
-                for prompt in others:
-                    try:
-                        tried(prompt)
-                    except HarmfulFinding, ServiceDown:
-                        raise
-                    except UserError as error:
-                        words = f"{error}; make the reward handle such rows, or remove them"
-                        harmful(Harmful.FAILING_REWARD, words, "reward.name")
-    if "countdown" in terms(config.reward.name):
-        for split, members in problems.items():
-            for problem in members:
-                try:
-                    parse_reference(problem.answer)
-                except ValueError as error:
-                    raise UserError(f"{problem.id} (data.{split}): {error}") from None
-    for name in sorted(compares):
-        for split, members in problems.items():
-            for warning in members.remembered(("unmatchable", name), partial(report_unmatchable, name, split, members)):
-                warn(ADVICE, warning, f"data.{split}")

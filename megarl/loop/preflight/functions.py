@@ -13,8 +13,7 @@ from megarl.algorithms.custom import custom_function, step_arguments
 from megarl.algorithms.trial import try_objective
 from megarl.config import Config
 from megarl.data.chat.tokenizer import policy_tokenizer
-from megarl.data.loading import Splits
-from megarl.data.prompts import checked_prompts
+from megarl.data.checked import CheckedData
 from megarl.loop.preflight.services import impatient, unless_down
 from megarl.loop.preflight.teacher_prompts import check_teacher_template
 from megarl.plugins.calls import Offered
@@ -36,7 +35,7 @@ from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup, Use
 _GRADED = 32  # given responses of each task
 
 
-def check_functions(config: Config, command: str, problems: Splits) -> None:
+def check_functions(config: Config, command: str, data: CheckedData) -> None:
     if command == "sft" and config.run.callbacks:
         warn(ADVICE, "run.callbacks is ignored: it acts only in megarl train", "run.callbacks")
     if config.run.callback_arguments and not config.run.callbacks:
@@ -45,9 +44,9 @@ def check_functions(config: Config, command: str, problems: Splits) -> None:
         check_turn_rewards(config)
     if command == "train" and (config.training_functions or config.recipe.teacher_prompt):
         tokenizer = policy_tokenizer(config.model)
-        prompts = checked_prompts(config, "train", tokenizer, problems["train"])
+        prompts = data.prompts(config, "train", tokenizer)
         if config.recipe.teacher_prompt:
-            check_teacher_template(config, prompts, problems["train"], tokenizer)
+            check_teacher_template(config, prompts, data.problems["train"], tokenizer)
         try_functions(config, prompts.at_step(0, config.schedule.prompts_per_step, config.run.seed), tokenizer)
 
 

@@ -1,6 +1,7 @@
 """How the checks treat what lies outside the job: a new run is refused, while one that has begun goes on."""
 
 import os
+import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -34,6 +35,22 @@ def impatient(reward: RewardConfig) -> RewardConfig:
     """Return the section for a check, which waits seconds for a judge in place of minutes."""
     judge = reward.judge and reward.judge.model_copy(update={"wait_minutes": CHECK_MINUTES})
     return reward.model_copy(update={"judge": judge})
+
+
+def check_python(key: str, python: str | None, is_used: bool) -> None:
+    if python is None:
+        return
+    if not is_used:
+        return warn(ADVICE, f"{key} is ignored: it runs only functions of yours", key)
+    try:
+        command = [python, "-I", "-c", "import sys; print(sys.version_info >= (3, 11))"]
+        done = subprocess.run(command, capture_output=True, timeout=60, stdin=subprocess.DEVNULL)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise UserError(
+            f"{key}={python} can't be run ({error}); name an interpreter, such as VENV/bin/python"
+        ) from None
+    if done.stdout.split()[-1:] != [b"True"]:
+        raise UserError(f"{key}={python} is not Python 3.11 or later; name another interpreter")
 
 
 def check_trackers(config: Config) -> None:

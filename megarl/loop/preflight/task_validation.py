@@ -12,7 +12,7 @@ from pathlib import Path
 from megarl.config import Config
 from megarl.data.checks.unusable import FILE as UNUSABLE
 from megarl.data.generators.verifiers import run_job
-from megarl.data.loading import Splits
+from megarl.data.loading import Split, Splits
 from megarl.data.problems import Problems, Unusable
 from megarl.data.tasks import each_task
 from megarl.environments.verifiers.adapter import COLUMN
@@ -52,10 +52,24 @@ class Validation:
         )
 
 
+@dataclass
+class TestedRows:
+    """What trying the tests of rows has shown."""
+
+    faults: dict[Split, dict[str, str]] = field(default_factory=dict)  # a row's id -> what is wrong with its tests
+    skipped: list[Unusable] = field(default_factory=list)  # the training rows whose tests are unusable
+
+    def add_faults(self, split: Split, problems: Problems, result: Validation) -> None:
+        for place, reason in sorted(result.faults.items()):
+            problem = problems[place]
+            name = problem.row.get(COLUMN, {}).get("name")
+            self.faults.setdefault(split, {})[problem.id] = f"task {name}: {reason}" if name else reason
+
+
 def validate(
     problems: Problems, places: Collection[int], attempts: Attempts, with_solutions: bool = True
 ) -> Validation:
-    """Try the problems in these places, a block at a time, and note the faulty ones in `problems.faults`."""
+    """Try the problems in these places, a block at a time."""
     result = Validation(len(places))
     for block in problems.blocks():
         prompts = {place: problems[place].as_prompt() for place in block if place in places}
@@ -69,15 +83,11 @@ def validate(
             result.solutions += 1
             if (verdict.score or 0) < 1:
                 result.rejected[place] = f"its solution fails: {cause_of(verdict)}"
-    for place, reason in sorted(result.faults.items()):
-        problem = problems[place]
-        name = problem.row.get(COLUMN, {}).get("name")
-        problems.faults[problem.id] = f"task {name}: {reason}" if name else reason
     return result
 
 
-def validate_tasks(config: Config, problems: Splits, count: int | None) -> Iterator[str]:
-    """Validate `count` tasks of each source that aren't skipped, and yield a summary of each source.
+def validate_tasks(config: Config, problems: Splits, count: int | None, tested: TestedRows) -> Iterator[str]:
+    """Validate `count` tasks of each source that aren't skipped, add their faults to `tested`, and yield summaries.
 
     None: a sample of Harbor's tasks, as the checks of the run have tried one of the code rows.
     """
@@ -96,15 +106,16 @@ def validate_tasks(config: Config, problems: Splits, count: int | None) -> Itera
                         sources.setdefault(problem.source, []).append(place)
                 for source, places in sources.items():
                     result = validate(members, _sample(places, count or HARBOR_SAMPLE), attempts)
+                    tested.add_faults(split, members, result)
                     yield f"{result.tasks} of {len(places)} tasks of {source} (data.{split}): {result}"
 
 
-def check_code_rows(config: Config, problems: Splits) -> None:
-    """Report on a sample of each source's code rows, and leave out the unusable ones. Raises UserError."""
+def check_code_rows(config: Config, problems: Splits, tested: TestedRows) -> None:
+    """Report on a sample of each source's code rows, and add the faulty ones to `tested`. Raises UserError."""
     with _attempts(config) as attempts:
         for split, members in problems.items():
-            if faults := _unusable_rows(config, f"data.{split}", members, attempts):
-                _drop_faulty_tests(config, split, members, faults)
+            if faults := _unusable_rows(config, split, members, attempts, tested):
+                tested.skipped += _skipped_rows(config, split, members, faults)
 
 
 @contextmanager
@@ -145,19 +156,23 @@ def _sample(places: Sequence[int], count: int) -> set[int]:
     return set(random.Random(0).sample(places, min(count, len(places))))
 
 
-def _unusable_rows(config: Config, where: str, problems: Problems, attempts: Attempts) -> dict[int, str]:
+def _unusable_rows(
+    config: Config, split: Split, problems: Problems, attempts: Attempts, tested: TestedRows
+) -> dict[int, str]:
     """Try reward.code.check_rows rows of each source, and a row for each module that tests import. Report the counts.
 
     Returns place -> reason for the rows whose tests are unusable. If an empty program passes a row of the sample, it
     is tried on the whole source. Raises HarmfulFinding if most of a sample is faulty.
     """
     code = config.reward.code
+    where = f"data.{split}"
     sources, importers, with_checker = check_tests(where, (problem.as_prompt() for problem in problems), code.tests_key)
     unusable = dict.fromkeys(with_checker, f"right outputs may differ, and reward.name=code doesn't run {CHECKER}")
     for source, places in sources.items() if code.check_rows else ():
         sample = _sample(places, code.check_rows)
         tried = sample | {*importers}.intersection(places)
         result = validate(problems, tried, attempts)
+        tested.add_faults(split, problems, result)
         counts = f"reward.name=code on {len(tried)} of {len(places)} rows of {source} ({where}): {result}"
         if not (faults := result.faults):
             note(counts, "reward.code")
@@ -171,14 +186,16 @@ def _unusable_rows(config: Config, where: str, problems: Problems, attempts: Att
             warn(ADVICE, message, "reward.code")
         unusable |= result.broken | result.vacuous
         if result.vacuous:
-            unusable |= validate(problems, {*places} - tried, attempts, with_solutions=False).faults
+            others = validate(problems, {*places} - tried, attempts, with_solutions=False)
+            tested.add_faults(split, problems, others)
+            unusable |= others.faults
     return dict(sorted(unusable.items()))
 
 
-def _drop_faulty_tests(config: Config, split: str, problems: Problems, faults: dict[int, str]) -> None:
-    """Leave out the training rows whose tests can't tell a right program from a wrong one, with these reasons.
+def _skipped_rows(config: Config, split: str, problems: Problems, faults: dict[int, str]) -> list[Unusable]:
+    """Report the rows whose tests can't tell a right program from a wrong one, and return those to skip in training.
 
-    They are skipped in place, so the data order doesn't depend on what the sandbox finds. An evaluation keeps all rows.
+    An evaluation keeps all rows.
     """
     rows = [Unusable(problems[place].source, problems[place].id, reason) for place, reason in faults.items()]
     words = f"the tests of {len(rows)} of {len(problems)} rows of data.{split} are unusable"
@@ -186,9 +203,9 @@ def _drop_faulty_tests(config: Config, split: str, problems: Problems, faults: d
     if len(rows) > _MOST_FAULTY_TESTS[split] * len(problems):
         harmful(Harmful.FAULTY_TESTS, f"{words}, {example}; correct or remove such rows", "reward.code")
     if split == "eval":
-        return warn(ADVICE, f"{words}, and count in its results, {example}", "reward.code")
+        warn(ADVICE, f"{words}, and count in its results, {example}", "reward.code")
+        return []
     if len(problems) - len(rows) < config.schedule.prompts_per_step and not config.tasks:
         raise UserError(f"{words}, which leaves too few for schedule.prompts_per_step; correct such rows")
-    problems.unusable.extend(rows)
-    problems.skipped.update(row.row for row in rows)
     warn(CORRECTED, f"{words}, and are dropped and listed in run.dir/{UNUSABLE}, {example}", "reward.code")
+    return rows

@@ -17,8 +17,9 @@ from megarl.types import UserError
 CONTROLS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069]")
 MAX_LINE = 2000  # characters of an error or a warning
 MAX_LINES = 40
-_collecting: list[list[Finding]] = []  # one list per active `findings_of`; shared by all threads
+_collecting: list[list[Finding]] = []  # one list per active `collecting`; shared by all threads
 _accepted: frozenset[Harmful] = frozenset()  # of the innermost `accepting`
+_defers_refusals = False  # within `deferring_refusals`
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
@@ -30,6 +31,7 @@ class Finding:
     severity: Literal["ok", "note", "fails"] | Severity = "ok"
     fix: str = ""  # unless the message ends with it
     key: str = ""
+    name: Harmful | None = None  # of a harmful finding that fails, for run.accept
 
     @property
     def verdict(self) -> str:
@@ -88,12 +90,33 @@ def obeys_accept(function: Function) -> Function:
     return cast(Function, call)
 
 
+@contextmanager
+def deferring_refusals() -> Iterator[None]:
+    """Within the block, `harmful` reports a finding that fails instead of raising. The caller must collect those."""
+    global _defers_refusals
+    outer, _defers_refusals = _defers_refusals, True
+    try:
+        yield
+    finally:
+        _defers_refusals = outer
+
+
 def harmful(finding: Harmful, message: str, key: str = "", topic: Hashable = None) -> None:
-    """Raise HarmfulFinding, or `warn_once` if the finding is accepted. The message ends with its fix."""
-    if finding not in _accepted:
-        names = ",".join(sorted({*_accepted, finding}))
-        raise HarmfulFinding(f"{message}, or accept this with 'run.accept=[{names}]'")
-    warn_once(Severity.HARMFUL, message, key, topic)
+    """Raise HarmfulFinding, or `warn_once` if the finding is accepted. The message ends with its fix.
+
+    In a `Checklist` this returns, so the caller must be able to go on as if the finding were accepted.
+    """
+    if finding in _accepted:
+        warn_once(Severity.HARMFUL, message, key, topic)
+    elif _defers_refusals:
+        report(Finding(message, "fails", key=key, name=finding))
+    else:
+        raise HarmfulFinding(f"{message}, or accept this with {accept_override([finding])}")
+
+
+def accept_override(findings: Iterable[Harmful]) -> str:
+    """Return the quoted override that accepts these findings, beside those that are accepted already."""
+    return f"'run.accept=[{','.join(sorted({*_accepted, *findings}))}]'"
 
 
 def warn(severity: Severity, message: str, key: str = "") -> None:
@@ -110,24 +133,30 @@ def note(message: str, key: str = "") -> None:
     report(Finding(message, "note", key=key))
 
 
+@contextmanager
+def collecting() -> Iterator[list[Finding]]:
+    """Yield a list that gets the findings of the block, which are not printed."""
+    _collecting.append(findings := list[Finding]())
+    try:
+        yield findings
+    finally:  # not `pop`: the block of a generator that was abandoned ends out of turn
+        _collecting[:] = [other for other in _collecting if other is not findings]
+
+
 def findings_of(check: Callable[[], object]) -> list[Finding]:
     """Run a check, and return its warnings and notes instead of printing them."""
-    _collecting.append(found := list[Finding]())
-    try:
+    with collecting() as findings:
         check()
-    finally:
-        _collecting.pop()
-    return found
+    return findings
 
 
 @contextmanager
 def reporting() -> Iterator[list[Finding]]:
     """Yield the warnings and notes of the block, which are reported at its end, also if it fails."""
-    _collecting.append(findings := list[Finding]())
     try:
-        yield findings
+        with collecting() as findings:
+            yield findings
     finally:
-        _collecting.pop()
         for finding in findings:
             report(finding)
 
