@@ -103,7 +103,10 @@ class EnvironmentConfig(Section):
         {}, description="servers whose tools the policy may call: {NAME: {command, args, env | url, headers; tools}}"
     )
     wait_minutes: Runtime[float] = Field(
-        WAIT_MINUTES, ge=0, description="how long to wait for an MCP server that is down; then the run saves and stops"
+        WAIT_MINUTES,
+        ge=0,
+        description="how long to wait for an MCP server that is down, and in an evaluation for any server; then the "
+        "run saves and stops",
     )
     max_tool_rounds: int | None = Field(
         None, ge=1, description="turns whose tool calls are answered; null: until the episode's tokens are used up"

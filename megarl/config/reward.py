@@ -110,8 +110,8 @@ class RewardConfig(Section):
     )
     mask_failures: Controlled[bool] = Field(
         False,
-        description="mask a response on which the reward raises or times out; false: it gets the lowest score of its "
-        "group, at most 0",
+        description="in training, mask a response on which the reward raises or times out; false: it gets the lowest "
+        "score of its group, at most 0",
     )
     as_messages: Controlled[bool] = Field(
         False, description="TRL functions get messages even if the prompt column holds texts"
@@ -133,6 +133,11 @@ class RewardConfig(Section):
     cpu_seconds: Changeable[float] = Field(2.0, gt=0, description="CPU time limit per response")
     timeout_seconds: Runtime[float | None] = Field(
         None, gt=0, description="wall time limit per response; null: 30 x cpu_seconds"
+    )
+    wait_minutes: Runtime[float] = Field(
+        WAIT_MINUTES,
+        ge=0,
+        description="how long an evaluation waits for a server that your function calls; then the run saves and stops",
     )
     memory_mib: Changeable[int] = Field(2048, ge=512, description="memory that a worker may allocate")
     recycle_after: Runtime[int] = Field(2000, ge=1, description="calls after which a worker is replaced")

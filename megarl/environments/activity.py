@@ -3,31 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-import re
-import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from types import FrameType
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from megarl.environments.episode import CURRENT, Episode
 from megarl.environments.messages import Progress, Stall
+from megarl.workers.services.network_waits import frames_of_task, frames_of_thread, waits_for_network
 
 _SAMPLE_SECONDS = 0.1
 _OWN_CPU_SHARE = 0.8  # of environment.seconds: a call that has computed this long has used up its time
 _LOCKED_SECONDS = 1.0  # without computing; a thread that contends for the GIL or an allocator's mutex waits less
-# The packages and modules, with their submodules, in which a client waits for a server.
-_NETWORK = re.compile(
-    r"(socket|ssl|http\.client|httpx2?|httpcore2?|httplib2|urllib\.request|urllib3|requests|grpc|websockets"
-    r"|aiohttp\.(client\w*|connector|streams))(\.|$)"
-)
 
 
 @dataclass
@@ -64,6 +57,12 @@ class EpisodeThreads(ThreadPoolExecutor):
         return super().submit(call)
 
 
+def has_thread_on_network(episode: Episode) -> bool:
+    """Whether synchronous code of an episode is waiting for a server. It goes on when an `await` of it times out."""
+    threads = (ident for ident, call in _calls.copy().items() if call.episode is episode)
+    return any(waits_for_network(frame) for ident in threads for frame in frames_of_thread(ident))
+
+
 class Activity:
     """Follows the running event loop's tasks. `send` is called from another thread, even while the loop is blocked."""
 
@@ -78,10 +77,10 @@ class Activity:
     def stall_of(self, episode: Episode) -> Stall:
         """Return what a silent episode is waiting for."""
         calls = {ident: call for ident, call in _calls.copy().items() if call.episode is episode}
-        frames = [frame for ident in calls for frame in _frames_of_thread(ident)]
+        frames = [frame for ident in calls for frame in frames_of_thread(ident)]
         for task, owner in [*self._episodes.items()]:
-            frames += _frames_of_task(task) if owner is episode else ()
-        if any(map(_waits_for_network, frames)):
+            frames += frames_of_task(task) if owner is episode else ()
+        if any(map(waits_for_network, frames)):
             return Stall.NETWORK
         if any(frame.f_globals is vars(asyncio.locks) and frame.f_code.co_name == "acquire" for frame in frames):
             return Stall.OTHER_EPISODE
@@ -124,27 +123,6 @@ class Activity:
             if episode and task is not holder:
                 holder, is_on_network = task, False
                 self._send(Progress(Stall.OWN))
-            elif episode and not is_on_network and any(map(_waits_for_network, _frames_of_thread(self._loop_thread))):
+            elif episode and not is_on_network and any(map(waits_for_network, frames_of_thread(self._loop_thread))):
                 is_on_network = True
                 self._send(Progress(Stall.NETWORK))
-
-
-def _frames_of_thread(ident: int) -> Iterator[FrameType]:
-    frame = sys._current_frames().get(ident)
-    while frame:
-        yield frame
-        frame = frame.f_back
-
-
-def _frames_of_task(task: asyncio.Task[Any]) -> Iterator[FrameType]:
-    coroutine: Any = task.get_coro()
-    while frame := getattr(coroutine, "cr_frame", None):
-        yield frame
-        coroutine = coroutine.cr_await
-
-
-def _waits_for_network(frame: FrameType) -> bool:
-    if frame.f_globals is vars(asyncio.streams):  # which also reads the pipes of a subprocess
-        transport = getattr(frame.f_locals.get("self"), "_transport", None)
-        return bool(transport and transport.get_extra_info("peername"))
-    return bool(_NETWORK.match(frame.f_globals.get("__name__", "")))

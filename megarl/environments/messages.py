@@ -323,3 +323,4 @@ class Failed:
     is_exhausted: bool = False  # the error is that no tokens were left
     ending: Ending = Ending.ERROR
     may_be_policys: bool = False  # environment.error_score or timeout_score applies
+    is_of_server: bool = False  # a network or a server has failed, and may come back

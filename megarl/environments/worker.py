@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from megarl.environments.activity import Activity, EpisodeThreads
+from megarl.environments.activity import Activity, EpisodeThreads, has_thread_on_network
 from megarl.environments.causes import HungTests, Masked, SharedClient
 from megarl.environments.chat_endpoint import LIMIT_CODE, TOO_LONG
 from megarl.environments.episode import CLEAN_UPS, CURRENT, Episode, OutOfTokens, awaited_at_exit
@@ -41,7 +41,7 @@ from megarl.runtime.signals import signals_like_sigterm
 from megarl.sample_endings import Ending
 from megarl.types import ServiceDown
 from megarl.workers.ipc import Stream
-from megarl.workers.services.outages import is_of_infrastructure
+from megarl.workers.services.outages import Origin, origin_of
 from megarl.workers.services.policy import CALLER, Caller
 from megarl.workers.services.waits import REPORT_SECONDS
 from megarl.workers.user_code import MAX_ERROR, join_parent
@@ -143,8 +143,10 @@ async def _play(play: Callable[[Episode], Any], episode: Episode, number: int) -
             print_traceback()
         failed = failure_of(number, error)
         is_of_user = link.method == "get_reward" if isinstance(play, ToolLoop) else not has_returned
-        if is_of_infrastructure(error, (SharedClient, ToolUnavailable), 400 if link.is_refused_for_turn else None):
-            failed = replace(failed, ending=Ending.OUTAGE)
+        policys_status = 400 if link.is_refused_for_turn else None
+        origin = origin_of(error, (SharedClient, ToolUnavailable), policys_status, has_thread_on_network(episode))
+        if origin is not Origin.RESPONSE:
+            failed = replace(failed, ending=Ending.OUTAGE, is_of_server=origin is Origin.SERVER)
         elif is_of_user and isinstance(error, Exception) and not failed.is_exhausted:
             failed = replace(failed, may_be_policys=True)  # agent libraries raise on an unknown tool, for example
         link.send(failed)

@@ -9,6 +9,7 @@ import importlib
 import importlib.util
 import inspect
 import math
+import multiprocessing
 import os
 import re
 import resource
@@ -69,9 +70,20 @@ class Unusable(ValueError):
     """A function can't be used for the setting that names it; the message says why."""
 
 
+def fork_by_default() -> None:
+    """Have `multiprocessing` fork, as it did up to Python 3.13, unless the user's code chooses a start method.
+
+    Published rewards rely on that: their targets are nested functions, and their timeouts leave no time for imports.
+    """
+    # After the public `set_start_method`, the user's own call of it would raise.
+    default: Any = multiprocessing.context._default_context
+    default._default_context = multiprocessing.get_context("fork")
+
+
 def load_function(setting: str, name: str) -> Callable[..., Any]:
     """Return the function that the value `name` of `setting` names. Raises Unusable if there is none."""
     module_name, _, function_name = name.partition(":")
+    fork_by_default()
     try:
         module = _import(module_name)
     except (Exception, SystemExit) as error:  # the user's module may raise anything

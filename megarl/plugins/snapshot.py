@@ -8,13 +8,12 @@ from __future__ import annotations
 import ast
 import os
 import sys
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import suppress
-from importlib.machinery import SourceFileLoader
 from pathlib import Path
-from typing import Any
 
 from megarl.plugins.loader import Unusable
+from megarl.plugins.recorded_imports import import_as_they_were
 
 
 class Snapshot:
@@ -45,24 +44,6 @@ class Snapshot:
         moved = {str(here / Path(path).relative_to(self.folder)): self.contents[path] for path in local}
         installed = {module: self.contents[path] for module, path in self._installed.items()}
         import_as_they_were(self.contents | moved, installed)
-
-
-def import_as_they_were(contents: Mapping[str, bytes], modules: Mapping[str, bytes] | None = None) -> None:
-    """Have this process import the files of a `Snapshot` as they were then, and `modules` wherever it finds them."""
-    read, describe = SourceFileLoader.get_data, SourceFileLoader.path_stats
-
-    def recorded(loader: SourceFileLoader, path: str) -> bytes | None:
-        return contents.get(path, (modules or {}).get(loader.name) if path == loader.path else None)
-
-    def get_data(loader: SourceFileLoader, path: str) -> bytes:
-        return read(loader, path) if (content := recorded(loader, path)) is None else content
-
-    def path_stats(loader: SourceFileLoader, path: str) -> Mapping[str, Any]:
-        if recorded(loader, path) is not None:
-            raise OSError("what Python has compiled of it may be newer")
-        return describe(loader, path)
-
-    SourceFileLoader.get_data, SourceFileLoader.path_stats = get_data, path_stats  # type: ignore[assignment]
 
 
 def files_of(function: str) -> list[Path]:

@@ -7,6 +7,7 @@ from typing import Any
 
 from megarl.rewards.scoring import Score, Settings
 from megarl.workers.parcels import Parcel
+from megarl.workers.services.outages import Origin
 from megarl.workers.services.waits import Wait
 
 
@@ -72,9 +73,17 @@ class Failed:
     reason: str
     worn: bool = False  # the worker should be replaced
     is_outage: bool = False  # a service stays down, and the run has to stop
-    may_be_policys: bool = False  # no network, server or machine has failed
+    origin: Origin = Origin.MACHINE
 
 
 @dataclass(frozen=True)
 class Cancelled:
     number: int
+    origin: Origin  # of the delay
+
+
+@dataclass(frozen=True)
+class Blocked:
+    """The worker's main thread has begun, or has ceased, to wait for a server."""
+
+    by_server: bool

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from megarl.plugins.snapshot import Snapshot
-from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Failed, Load, Loaded, Waiting
+from megarl.rewards.messages import Awaits, Blocked, Call, Cancel, Cancelled, Done, Failed, Load, Loaded, Waiting
 from megarl.rewards.scoring import Completion, Limits, Score, TrainerState
 from megarl.runtime.messages.log import CORRECTED, lasting_alarm
 from megarl.runtime.phases import report_progress
@@ -24,6 +24,7 @@ from megarl.types import RewardStatus, ServiceDown, UserError
 from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.parcels import Shared
 from megarl.workers.process import HERE, Node, WorkerHandle, WorkerSpec
+from megarl.workers.services.outages import Origin
 from megarl.workers.services.waits import note_wait
 from megarl.workers.user_code import load_code, waited_for_core
 
@@ -37,11 +38,16 @@ CANCEL_SECONDS = 10.0  # for a worker to give a call up, or the call's own limit
 
 
 class NoVerdict(Exception):
-    """A call has failed: TIMEOUT or ERROR. `may_be_policys`: a response of the call can have caused that."""
+    """A call has failed: TIMEOUT or ERROR."""
 
-    def __init__(self, status: RewardStatus, reason: str, may_be_policys: bool = True) -> None:
+    def __init__(self, status: RewardStatus, reason: str, origin: Origin = Origin.RESPONSE) -> None:
         super().__init__(reason)
-        self.status, self.may_be_policys = status, may_be_policys
+        self.status, self.origin = status, origin
+
+    @property
+    def may_be_policys(self) -> bool:
+        """Whether a response of the call can have caused the failure."""
+        return self.origin is Origin.RESPONSE
 
 
 class SharedBatch(NamedTuple):
@@ -74,6 +80,7 @@ class _Worker:
     concurrency_limit: int = 1 << 30
     retired: bool = False  # it finishes its calls, and another has its place
     stuck: str = ""  # why it was killed
+    is_blocked_by_server: bool = False
     waited: float = 0.0  # for a core, when its clocks last moved
     done: list[int] = field(default_factory=list)  # the calls that have ended since then
     prompts: dict[int, int] = field(default_factory=dict)  # that it keeps, as `Shared.parcel` notes them
@@ -103,6 +110,7 @@ class Workers:
         self._waiting: deque[_Call] = deque()
         self._checks: list[asyncio.Future[bool]] = []  # who waits for a worker to be ready
         self.loaded: Loaded | None = None  # None until a worker is ready
+        self.call_count = 0
         self._running = 0
         self._numbers = itertools.count()
         self._failed_starts: Counter[Node] = Counter()
@@ -123,6 +131,7 @@ class Workers:
 
         Raises NoVerdict and ServiceDown; UserError or RuntimeError if no worker starts.
         """
+        self.call_count += 1
         limits, result = self._limits, asyncio.get_running_loop().create_future()
         times = limits.cpu_seconds * responses, limits.wall_seconds * min(responses, MOST_WALL_TIMES)
         self._waiting.append(_Call(argument, *times, result, limits.concurrency))
@@ -212,7 +221,10 @@ class Workers:
                 self._lost(worker, await process.wait())
                 return
 
-    def _hear(self, worker: _Worker, message: Awaits | Waiting | Done | Failed | Cancelled) -> None:
+    def _hear(self, worker: _Worker, message: Awaits | Waiting | Blocked | Done | Failed | Cancelled) -> None:
+        if isinstance(message, Blocked):
+            worker.is_blocked_by_server = message.by_server
+            return
         if message.number == worker.computes:
             worker.computes = None
         if isinstance(message, Waiting):
@@ -224,7 +236,7 @@ class Workers:
             self._running -= 1
             if isinstance(message, Cancelled):
                 reason = f"no result within {call.wall_seconds:g} s (reward.timeout_seconds)"
-                _settle(call.result, NoVerdict(RewardStatus.TIMEOUT, reason))
+                _settle(call.result, _failure(RewardStatus.TIMEOUT, reason, message.origin))
             elif isinstance(message, Failed) and message.is_outage:
                 for one in (call, *self._waiting, *(own for other in self._workers for own in other.calls.values())):
                     _settle(one.result, ServiceDown(message.reason))
@@ -233,7 +245,7 @@ class Workers:
                 if isinstance(message, Done):
                     _settle(call.result, message.scores)
                 else:
-                    _settle(call.result, NoVerdict(RewardStatus.ERROR, message.reason, message.may_be_policys))
+                    _settle(call.result, NoVerdict(RewardStatus.ERROR, message.reason, message.origin))
         worker.retired |= worker.served >= self._limits.recycle_after or isinstance(message, Failed) and message.worn
 
     def _lost(self, worker: _Worker, died: WorkerDied) -> None:
@@ -246,7 +258,8 @@ class Workers:
             else:
                 call.losses, call.concurrency_limit = call.losses + 1, 1
                 if call.losses == ATTEMPTS:
-                    _settle(call.result, NoVerdict(RewardStatus.ERROR, f"the worker {worker.stuck or died}"))
+                    origin = Origin.SERVER if worker.stuck and worker.is_blocked_by_server else Origin.RESPONSE
+                    _settle(call.result, _failure(RewardStatus.ERROR, f"the worker {worker.stuck or died}", origin))
             if not call.result.done():
                 self._waiting.append(call)
 
@@ -307,6 +320,11 @@ class Workers:
             if not call.cancelled:
                 call.cancelled = True
                 handle.stream.send(Cancel(number))
+
+
+def _failure(status: RewardStatus, reason: str, origin: Origin) -> NoVerdict:
+    """Return the failure of a call that has exceeded its wall time, or has lost its worker."""
+    return NoVerdict(status, f"{reason}, waiting for a server" if origin is Origin.SERVER else reason, origin)
 
 
 def _settle(future: asyncio.Future[Any], outcome: Any) -> None:

@@ -43,6 +43,10 @@ class TaskDraw:
     step: int  # the training step that the samples are for, or NO_STEP
     supplied_responses: Sequence[Response]  # by place; unless this is empty, they are graded and nothing is generated
 
+    @property
+    def is_evaluation(self) -> bool:
+        return bool(self.seed[0] == "eval")
+
     def build_requests(self, run_seed: int) -> list[Request]:
         """Return n requests for each prompt, seeded by the run's seed, the draw's seed, the prompt and the index."""
         requests = []
@@ -84,10 +88,11 @@ class TaskDraw:
             if sample.episode and responses[place].failure is None:
                 inputs = reward_input(self.task.reader, self.prompts[place // n], responses[place])
                 sample.episode = sample.episode | {"reward_input": inputs}
-        groups = [
-            SampleGroup(prompt, samples[i * n : (i + 1) * n], has_correctness=reward.correct_at is not None)
-            for i, prompt in enumerate(self.prompts)
-        ]
+        groups = []
+        for number, prompt in enumerate(self.prompts):
+            is_graded = bool(prompt.answer) or not self.task.only_answered
+            has_correctness = reward.correct_at is not None and is_graded
+            groups.append(SampleGroup(prompt, samples[number * n : (number + 1) * n], has_correctness=has_correctness))
         score_unscored(groups, reward.truncated_score, across_prompts=self.step != NO_STEP)
         return groups
 
@@ -178,7 +183,7 @@ class ResponseCollector:
             return responses
         if draw.task.episodes:
             prompts = [draw.prompts[place // draw.n] for place in places[:: draw.n]]
-            return await draw.task.episodes.play(prompts, requests, draw.sampling, on_arrival)
+            return await draw.task.episodes.play(prompts, requests, draw.sampling, on_arrival, draw.is_evaluation)
         return await pool.generate(requests, draw.sampling, draw.n, on_arrival)
 
     def _receive(self, place: int, response: Response, is_new: bool) -> None:

@@ -36,12 +36,13 @@ class Grading:
         state: TrainerState | None = None,
         only_answered: bool = False,
         recorded: Mapping[int, Verdict] | None = None,
+        is_evaluation: bool = False,
     ) -> None:
         self._recorded_verdicts = recorded or {}
         self._reader, self._rewards = reader, rewards
         self._group_size = group
         self._only_answered = only_answered
-        self._groups = [Group(prompt, group, state) for prompt in prompts[::group]]
+        self._groups = [Group(prompt, group, state, is_evaluation) for prompt in prompts[::group]]
         # A bound method as the handler would be a reference cycle, which keeps the responses until a full collection.
         self._decoding = Batcher(thread, _call_each)
         self._submitted: dict[int, tuple[str, Future[Verdict]]] = {}  # place -> the response's text and its verdict
@@ -104,9 +105,7 @@ class Grading:
                 completion = replace(completion, text="")  # it gets no answer's score, whatever the prompt has opened
             return self._rewards.submit(group, place, completion)
         if response.failure is not None:
-            facts = response.episode or {}
-            cause = {"unset_key": facts.get("unset_key", ""), "caused_failure": facts.get("caused_failure", False)}
-            verdict.set_result(Verdict(RewardStatus.ERROR, None, response.failure, **cause))
+            verdict.set_result(_failure_of_episode(response, group.is_evaluation))
         elif response.score is not None:
             verdict.set_result(self._rewards.scored(response.score))
         else:
@@ -114,6 +113,16 @@ class Grading:
             verdict.set_result(Verdict(status, None, "the problem has no ground truth"))
         self._rewards.skip(group, place)
         return verdict
+
+
+def _failure_of_episode(response: Response, is_evaluation: bool) -> Verdict:
+    """A key that masks the policy's failures keeps them out of the loss. An evaluation counts them all the same."""
+    assert response.failure is not None
+    facts = response.episode or {}
+    unset_key, is_caused = facts.get("unset_key", ""), facts.get("caused_failure", False)
+    if is_evaluation and unset_key:
+        unset_key, is_caused = "", True
+    return Verdict(RewardStatus.ERROR, None, response.failure, unset_key=unset_key, caused_failure=is_caused)
 
 
 def reward_input(reader: Reader, prompt: Prompt, response: Response) -> dict[str, Any]:

@@ -79,7 +79,7 @@ class Regrader:
 
     def _submit(self, rows: StoredGroup, prompt: Prompt, state: TrainerState) -> list[Future[Verdict] | None]:
         """Start grading a group as `Grading` does. None: the sample keeps its verdict."""
-        pool, group = self._pools[prompt.task], Group(prompt, len(rows), state)
+        pool, group = self._pools[prompt.task], Group(prompt, len(rows), state, rows[0].kind == "eval")
         is_gradable = bool(prompt.answer) or not grades_only_answered(self._tasks[prompt.task])
         verdicts: list[Future[Verdict] | None] = []
         for index, row in enumerate(rows):

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from megarl.plugins.loader import Unusable
+from megarl.plugins.loader import Unusable, fork_by_default
 from megarl.plugins.snapshot import Snapshot
 from megarl.runtime.distributed.rank import end_with_parent
 from megarl.runtime.messages.error_text import typed_line
@@ -57,6 +57,12 @@ def waited_for_core(pid: int | None) -> float:
         return 0.0
 
 
+def _hide_main_module() -> None:
+    """Keep a child that the user's code spawns from importing the worker, which another interpreter doesn't find."""
+    main = sys.modules["__main__"]
+    main.__spec__ = main.__file__ = None
+
+
 def join_parent(loop: asyncio.AbstractEventLoop, load: Callable[[Any], tuple[Any, Any]]) -> tuple[Stream, Any]:
     """In the child: return the connection and the code that `load` returns, or exit.
 
@@ -68,6 +74,8 @@ def join_parent(loop: asyncio.AbstractEventLoop, load: Callable[[Any], tuple[Any
     descriptor, nothing = int(sys.argv.pop()), os.open(os.devnull, os.O_RDWR)
     os.set_inheritable(descriptor, False)
     os.register_at_fork(after_in_child=lambda: os.dup2(nothing, descriptor, False))  # a fork would hide this one's end
+    fork_by_default()
+    _hide_main_module()
     asyncio.set_event_loop(loop)
     stream = loop.run_until_complete(Stream.open(socket.socket(fileno=descriptor)))
     try:

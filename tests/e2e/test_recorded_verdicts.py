@@ -14,7 +14,7 @@ def compute_score(data_source, solution_str, ground_truth, extra_info):
     with open("calls", "a") as calls:
         calls.write(".")
     if random.SystemRandom().random() < 0.1:
-        raise TimeoutError("the judge is busy")
+        raise ConnectionError("the judge is busy")
     return {"score": random.SystemRandom().random(), "luck": random.SystemRandom().random()}
 """
 

@@ -77,7 +77,7 @@ def test_the_score_is_summed_with_the_other_terms():
     config = with_reward(environment, questions, name="environment + 0.1 * kit:brevity", correct_term="environment")
     verdicts, (warning,) = graded(config)
     assert [verdict.score for verdict in verdicts] == [1.05, 0.15, -1.95, 0.05]
-    assert [verdict.status for verdict in verdicts] == ["correct", "wrong", "wrong", "wrong"]
+    assert [verdict.status for verdict in verdicts] == ["correct", "wrong", "wrong", "scored"]
     assert verdicts[0].parts == {"environment": 1, "kit:brevity": 0.5} and "gives no score" in warning
 
 

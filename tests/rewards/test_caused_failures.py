@@ -12,7 +12,6 @@ from megarl.algorithms import Recipe
 from megarl.algorithms.credit import credit_groups
 from megarl.config import RewardConfig, load_config
 from megarl.config.parsing import dump_config
-from megarl.environments.activity import _NETWORK
 from megarl.monitoring.eval_results import results
 from megarl.monitoring.metrics import evaluation_metrics
 from megarl.rewards.unscored import score_evaluation, score_unscored
@@ -25,7 +24,8 @@ from megarl.run.resume import check_run_folder
 from megarl.runtime.storage.formats import migrate_config
 from megarl.samples.table import scored_as_a_whole, stored_samples
 from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
-from megarl.workers.services.outages import is_of_infrastructure
+from megarl.workers.services.network_waits import NETWORK_MODULES
+from megarl.workers.services.outages import Origin, origin_of
 
 TOKENS = np.ones(2, np.int32)
 PROMPT = Prompt("p", "1+1=", TOKENS, "2", "set")
@@ -131,10 +131,12 @@ def test_a_reward_blames_a_response_only_for_what_it_can_have_caused(settings, c
 
 
 def test_no_name_of_the_users_makes_a_failure_look_like_an_outage():
-    assert not any(map(_NETWORK.match, ("requests_desk", "http_tools", "sockets", "ssl_check", "urllib.parse")))
-    assert all(map(_NETWORK.match, ("requests.api", "http.client", "httpx._client", "httpcore2._async", "socket")))
-    assert not is_of_infrastructure(type("Timeout", (Exception,), {})())
-    assert is_of_infrastructure(pytest.importorskip("requests").ReadTimeout())
+    assert not any(map(NETWORK_MODULES.match, ("requests_desk", "http_tools", "sockets", "ssl_check", "urllib.parse")))
+    assert all(
+        map(NETWORK_MODULES.match, ("requests.api", "http.client", "httpx._client", "httpcore2._async", "socket"))
+    )
+    assert origin_of(type("Timeout", (Exception,), {})()) is Origin.RESPONSE
+    assert origin_of(pytest.importorskip("requests").ReadTimeout()) is Origin.SERVER
 
 
 def test_the_keys_of_an_episodes_failure_take_a_number_lowest_or_null():

@@ -79,8 +79,8 @@ def playing(config, folder, policy):
     requests = [Request(prompt.token_ids.tolist(), seed) for seed, prompt in enumerate(prompts)]
     with closing(Episodes(config, Reader(config, tokenizer), pool, folder, print)) as episodes:
 
-        def start(count=None):
-            return episodes.play(prompts[:count], requests[:count], sampling, lambda *_: None)
+        def start(count=None, is_evaluation=False):
+            return episodes.play(prompts[:count], requests[:count], sampling, lambda *_: None, is_evaluation)
 
         start.episodes, start.contexts = episodes, pool.contexts
         yield start

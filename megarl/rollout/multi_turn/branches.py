@@ -154,6 +154,8 @@ class Branches:
             end = end if has_stage_timed_out else None  # the tests would have scored a truncated episode too
         if end and end.ending:
             tree.facts |= {"ending": str(end.ending), "reason": end.reason}
+        if isinstance(end, Failed) and end.is_of_server:
+            tree.facts["is_of_server"] = True
         if unread := (self._overflowed or self._latest).unread:
             tree.facts["unread"] = unread
         return self._latest.response(version, end, self._is_cut)

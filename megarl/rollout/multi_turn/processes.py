@@ -158,7 +158,9 @@ class Process:
 def timed_out(reason: str, stall: Stall) -> Failed:
     """Return the failure of an episode that has timed out in this stall."""
     cause = "" if stall is Stall.OWN else f", waiting for {stall.value}"
-    return Failed(0, reason + cause, ending=Ending.TIMEOUT, may_be_policys=stall is Stall.OWN)
+    return Failed(
+        0, reason + cause, ending=Ending.TIMEOUT, may_be_policys=stall is Stall.OWN, is_of_server=stall is Stall.NETWORK
+    )
 
 
 def snapshot(config: Config) -> Snapshot:

@@ -11,6 +11,7 @@ it also has:
 - `tools`: the schemas that the first prompt describes;
 - `ending` and `reason`, if a failure or the limit on rounds has ended the episode;
 - `is_scored`, if that failure has a score; else `unset_key`, if a config key would have given it one;
+- `is_of_server`, if that failure comes from a network or a server;
 - `calls`: the tool and the error, or None, of each counted call; `timed_out`: the tool of a call that has timed out;
 - `parse_seconds` and `parse_timeouts`, if turns were parsed; `test_output`, of a Harbor task;
 - `unread`: the messages after the last turn;
