@@ -180,6 +180,11 @@ GROUPS = {
             "the run continues from the checkpoint before",
             "tests/run/test_mirror.py::test_a_damaged_checkpoint_is_skipped_and_replaced",
         ),
+        Fault(
+            "an upload is cut off",
+            "the run continues from its mirror, with all metrics and its best checkpoint",
+            "tests/run/test_mirror.py::test_after_any_upload_that_is_cut_off_the_run_ends_as_an_undisturbed_one",
+        ),
     ],
     "Checkpoints and file systems": [
         Fault(

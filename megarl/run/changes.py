@@ -7,7 +7,7 @@ from typing import Any
 from megarl.config import Config
 from megarl.models.storage.find_checkpoint import complete_checkpoints, step_of
 from megarl.run.metrics_file import read_metrics
-from megarl.run.retention import best_step, keep_for_good
+from megarl.run.retention import best_steps, keep_for_good
 from megarl.runtime.messages.terminal import note, shortened
 
 
@@ -27,8 +27,8 @@ def keep_promised_checkpoints(config: Config, before: Config) -> None:
     if old.keep_every and old.keep_every != run.keep_every:
         last = max([0, *steps, *(int(row["step"]) for row in rows)])  # some may be only in the mirror
         kept.update(range(old.keep_every, last + 1, old.keep_every))
-    if old.best_metric and old.best_metric != run.best_metric and run.keep_best:
-        kept.update(filter(None, [best_step(old.best_metric, rows, steps)]))
+    if old.best_metric != run.best_metric and run.keep_best:
+        kept |= best_steps(old, rows, steps)
     if kept:
         keep_for_good(folder, kept)
 

@@ -38,10 +38,19 @@ def best_step(metric: str, rows: Iterable[Metrics], steps: Collection[int]) -> i
 
 def spared_steps(config: Config, steps: Collection[int]) -> set[int]:
     """Return those of the checkpoints' steps that must not be deleted."""
-    run = config.run
-    best = best_step(run.best_metric, read_metrics(Path(run.dir)), steps) if run.best_metric else None
-    asked = {step for step in steps if step == best or run.is_due(step, run.keep_every)}
-    return asked | kept_for_good(Path(run.dir), steps) | spared_for_replay(Path(run.dir), steps)
+    run, folder = config.run, Path(config.run.dir)
+    spared = {step for step in steps if run.is_due(step, run.keep_every)}
+    if run.best_metric:
+        rows = read_metrics(folder)
+        unrecorded = {*steps} - {int(row["step"]) for row in rows}  # their metrics are lost, and may be the best
+        spared |= best_steps(run, rows, steps) | unrecorded
+    return spared | kept_for_good(folder, steps) | spared_for_replay(folder, steps)
+
+
+def best_steps(run: RunConfig, rows: list[Metrics], steps: Collection[int]) -> set[int]:
+    """Return those of the steps that run.keep_best keeps."""
+    best = best_step(run.best_metric, rows, steps) if run.best_metric else None
+    return set() if best is None else {best}
 
 
 def keep_for_good(folder: Path, steps: Collection[int]) -> None:

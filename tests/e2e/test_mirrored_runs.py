@@ -203,6 +203,31 @@ def test_a_run_stopped_by_sigterm_uploads_its_last_step_and_a_damaged_object_cos
 
 
 @on_s3
+def test_sigterm_does_not_wait_for_a_silent_server(s3, config, tmp_path):
+    run = tmp_path / "run"
+    process = start(config, run, f"run.mirror=s3://{BUCKET}/silent", "learner.world_size=1", "run.steps=10000")
+    until(lambda: latest_in(s3, "silent"), process)
+    s3.process.send_signal(signal.SIGSTOP)
+    try:
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(120) == 130 and gone(run, 30)  # the client's own retries take several minutes
+    finally:
+        s3.process.send_signal(signal.SIGCONT)
+        process.kill()
+    assert re.search("is incomplete .*which is saved", log_of(run), re.DOTALL)
+
+
+@on_s3
+def test_an_object_beyond_the_limit_of_a_copy_is_copied_in_parts(s3, monkeypatch):
+    monkeypatch.setattr("megarl.run.mirror.bucket.COPY_BYTES", 1 << 20)
+    monkeypatch.setattr("megarl.run.mirror.bucket.PART_BYTES", 5 << 20)
+    bucket, content = Bucket(f"s3://{BUCKET}/parts"), os.urandom(12 << 20)
+    bucket.write("shard", content)
+    bucket.copy("shard", "history/shard", len(content))
+    assert bucket.read("history/shard") == content
+
+
+@on_s3
 @pytest.mark.parametrize("arguments", [[], ["--resume"]])
 def test_wrong_credentials_are_refused_before_the_start(arguments, s3, config, tmp_path):
     wrong = {"AWS_SECRET_ACCESS_KEY": "Wr0ngSecretOfThisTest"}

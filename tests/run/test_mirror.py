@@ -3,24 +3,30 @@
 tests/e2e/test_mirrored_runs.py has real runs and S3.
 """
 
+import itertools
 import json
 import re
 import shutil
 import threading
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
+from fsspec.implementations.local import LocalFileSystem
+from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
+from torch.utils.tensorboard import SummaryWriter
 
 from megarl.cli import main
 from megarl.config import load_config
 from megarl.learner.checkpoints.integrity import record
+from megarl.run.metrics_file import read_metrics
 from megarl.run.mirror import upload
 from megarl.run.mirror.bucket import Bucket
 from megarl.run.mirror.fetch import check_mirror, fetch_run
 from megarl.run.mirror.upload import Mirror
 from megarl.run.privacy import config_record
 from megarl.run.resume import set_aside
+from megarl.run.retention import keep_for_good, spared_steps
 from megarl.runtime.messages.log import forget_messages, is_alarm
 from megarl.study.config import load_study
 from megarl.types import ServiceDown, UserError
@@ -128,6 +134,108 @@ def test_after_every_single_write_a_new_machine_can_resume(tmp_path, monkeypatch
     assert resumed == sorted(resumed) and {*resumed} == {1, 2} and steps_in(first.bucket) == [2]
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("share", [0, 0.9])
+def test_after_any_upload_that_is_cut_off_the_run_ends_as_an_undisturbed_one(share, tmp_path, monkeypatch):
+    """The object keeps a `share` of its bytes. tests/e2e/test_cut_uploads.py does this to a real run and server."""
+    scores, create = {1: 0.1, 2: 0.9, 3: 0.2}, Bucket._create
+
+    def train(machine):
+        start = max(steps_in(machine.folder), default=0)
+        set_aside(machine.folder, start)
+        for step in range(start + 1, 4):
+            machine.train(step - 1, {step: scores[step]})
+
+    def cutting(bucket, name, write):
+        if (number := next(writes)) > cut:
+            raise UserError("the machine is lost")
+        create(bucket, name, write)
+        if number == cut and write.__qualname__.startswith(("Bucket.write", "Bucket.put")):  # a copy has no body
+            content = (first.bucket / name).read_bytes()
+            (first.bucket / name).write_bytes(content[: int(share * len(content))])
+        if number == cut:
+            raise UserError("the machine is lost")
+
+    monkeypatch.setattr(upload, "RETRY_SECONDS", 0.0)
+    for cut in itertools.count():
+        first, second = (Machine(tmp_path / str(cut), name, "run.keep_checkpoints=1") for name in ("first", "second"))
+        writes = itertools.count()
+        with monkeypatch.context() as patch, suppress(ServiceDown):
+            patch.setattr(Bucket, "_create", cutting)
+            train(first)
+            break
+        second.fetch()
+        train(second)
+        third = Machine(tmp_path / str(cut), "third")
+        assert third.fetch() and steps_in(third.folder) == steps_in(first.bucket) == [2, 3], cut
+        assert [row["eval/score"] for row in read_metrics(third.folder)] == [*scores.values()], cut
+    assert cut > 30
+
+
+@pytest.mark.parametrize("name", ["metrics.jsonl", "config.yaml", "inputs.json", "mirror.json", "checkpoints/LATEST"])
+@pytest.mark.parametrize("text", ["", "step_00000", None])
+def test_a_damaged_record_is_taken_from_its_verified_copy_and_repaired(name, text, tmp_path, capsys):
+    first, second = Machine(tmp_path, "first"), Machine(tmp_path, "second")
+    first.train(0, [1, 2])
+    file, content = first.bucket / name, (first.bucket / name).read_bytes()
+    file.unlink() if text is None else file.write_text(text)
+    assert second.fetch() and steps_in(second.folder) == [2]
+    if name not in ("mirror.json", "checkpoints/LATEST"):
+        assert f"{name} is damaged" in capsys.readouterr().err and (second.folder / name).read_bytes() == content
+    second.train(2, [])
+    assert file.read_bytes() == content or name == "mirror.json"
+
+
+def test_a_lost_config_is_refused_and_lost_metrics_cost_no_checkpoint(tmp_path, capsys):
+    first, second = Machine(tmp_path, "first", "run.keep_checkpoints=1"), Machine(tmp_path, "second")
+    first.train(0, {1: 0.9, 2: 0.1, 3: 0.1})
+    for file in first.bucket.rglob("*"):
+        if file.is_file() and file.read_text().startswith(("run:", '{"step": 1, "eval')):
+            file.write_text("")
+    with pytest.raises(UserError, match="has no intact config.yaml; restore it, or delete records/"):
+        second.fetch()
+    shutil.copy(first.folder / "config.yaml", first.bucket)
+    assert second.fetch() and "it lacks step 3" in capsys.readouterr().err
+    second.train(3, [4, 5, 6, 7])
+    assert steps_in(first.bucket) == [1, 3, 6, 7]
+
+
+def test_a_mirror_of_format_6_resumes_even_if_it_has_hidden_its_own_url_and_lost_its_record(tmp_path):
+    first, second, third = (Machine(tmp_path, name) for name in ("first", "second", "third"))
+    first.train(0, [1, 2])
+    shutil.rmtree(first.bucket / "records")
+    config = (first.bucket / "config.yaml").read_text()
+    write(first.bucket, {"config.yaml": config.replace("/bucket", "/***"), "mirror.json": ""})
+    assert second.fetch() and load_config(second.folder / "config.yaml").run.mirror == first.config.run.mirror
+    second.train(2, [3])
+    assert third.fetch() and len(read_metrics(third.folder)) == 3
+
+
+def test_what_earlier_settings_have_kept_stays_in_the_mirror_and_the_recorded_best_is_fetched(tmp_path):
+    first = Machine(tmp_path, "first")
+    first.save(1)
+    keep_for_good(first.folder, [1])
+    first.train(1, {2: 0.9, 3: 0.1, 4: 0.1, 5: 0.1})
+    second = Machine(tmp_path, "second", "run.evaluate_every=0")
+    assert second.fetch() and steps_in(second.folder) == [2, 5] and spared_steps(second.config, [1, 4]) == {1}
+    assert steps_in(first.bucket) == [1, 2, 4, 5]
+
+
+def test_a_run_that_is_told_to_stop_waits_for_a_slow_server_but_not_for_a_silent_one(tmp_path, monkeypatch):
+    machine, put, released = Machine(tmp_path, "run"), Bucket.put, threading.Event()
+    monkeypatch.setattr(upload, "SILENT_SECONDS", 0.1)
+    machine.save(1)
+    with monkeypatch.context() as patch, machine.mirror(1) as mirror:
+        patch.setattr(Bucket, "put", lambda *arguments: released.wait(0.3) or put(*arguments))
+        mirror.finish(0, insists=False)
+    assert "is up to date" in machine.said[-1]
+    monkeypatch.setattr(LocalFileSystem, "info", lambda *_, **__: released.wait())
+    with machine.mirror(1) as mirror:
+        mirror.finish(0, insists=False)
+    released.set()
+    assert "is incomplete (TimeoutError: no answer" in machine.said[-1]
+
+
 def test_a_checkpoint_is_pinned_while_it_is_sent_and_one_that_vanishes_is_never_the_latest(tmp_path, monkeypatch):
     machine, put, pinned = Machine(tmp_path, "run"), Bucket.put, []
     machine.train(0, [1])
@@ -177,6 +285,43 @@ def test_a_rollback_is_followed_and_keeps_the_later_checkpoints_and_the_export(t
     (aside,) = machine.bucket.glob("history/mirror_*")
     assert files_of(aside / "checkpoints") == files_of(machine.folder / "history/001/checkpoints")
     assert (aside / "exports/step_000003/hf/model.safetensors").read_text() == "of step 3"
+
+
+@pytest.mark.parametrize("place", ["folder", "bucket"])
+@pytest.mark.parametrize("machine", ["first", "second"])
+def test_a_rollback_works_from_either_place_also_to_a_checkpoint_that_only_the_mirror_has(place, machine, tmp_path):
+    Machine(tmp_path, "first", "run.keep_every=1").train(0, [1, 2, 3])
+    machine = Machine(tmp_path, machine, "run.keep_every=1")
+    machine.fetch()
+    write(getattr(machine, place), {"checkpoints/LATEST": "step_000001\n"})
+    machine.fetch()
+    assert (machine.folder / "checkpoints/LATEST").read_text() == "step_000001\n" and 1 in steps_in(machine.folder)
+    set_aside(machine.folder, 1)
+    machine.train(1, [2])
+    assert steps_in(machine.bucket) == [1, 2] and not machine.fetch()
+    assert steps_in(next(machine.bucket.glob("history/mirror_*"))) == [2, 3]
+
+
+def test_a_folder_follows_a_rollback_of_another_machine_and_refuses_a_mistyped_one(tmp_path):
+    first, second = Machine(tmp_path, "first", "run.keep_every=1"), Machine(tmp_path, "second", "run.keep_every=1")
+    first.train(0, [1, 3, 4])
+    write(first.bucket, {"checkpoints/LATEST": "step_000002\n"})
+    with pytest.raises(UserError, match="names no checkpoint of the mirror; write one of step_000001, step_000003"):
+        first.fetch()
+    second.fetch()
+    set_aside(second.folder, 1)
+    second.train(1, [3])
+    assert first.fetch() and (first.folder / "checkpoints/step_000003/__0_0.distcp").read_text() == "second 3"
+
+
+def test_a_copy_of_a_folder_does_not_take_the_mirror_over_but_a_moved_folder_keeps_it(tmp_path):
+    first, second = Machine(tmp_path, "first"), Machine(tmp_path, "second")
+    first.train(0, [1])
+    shutil.copytree(first.folder, second.folder)
+    with pytest.raises(UserError, match="is a copy of .*first.* use run.mirror=null"):
+        second.fetch()
+    shutil.rmtree(first.folder)
+    assert not second.fetch()
 
 
 def test_a_folder_that_is_behind_continues_from_the_mirror_and_keeps_its_own_results(tmp_path):
@@ -248,7 +393,7 @@ def test_an_outage_is_one_alarm_and_a_run_that_it_outlasts_fails(tmp_path, monke
         raise ConnectionError("no route")
 
     with monkeypatch.context() as patch:
-        patch.setattr(Bucket, "read", unreachable)
+        patch.setattr(Bucket, "sizes", unreachable)
         assert not machine.fetch()
         with pytest.raises(UserError, match="no route.*check the URL"):
             Machine(tmp_path, "new").fetch()
@@ -266,15 +411,36 @@ def test_no_key_and_no_file_of_the_user_reaches_the_mirror(tmp_path, monkeypatch
     machine.save(1)
     (machine.folder / "config.yaml").rename(machine.folder / "config.megarl.yaml")
     names = ["config.yaml", ".env", ".ranks-1", "saved_code/1a2b/reward.py", "logs/reward.log", "exports/.x/y"]
-    write(machine.folder, dict.fromkeys(names, "unknown-form-of-key") | {"samples/eval_000001.jsonl": f"tool: {KEY}"})
+    write(machine.folder, dict.fromkeys(names, "unknown-form-of-key") | {"samples/step_000001.jsonl": f"tool: {KEY}"})
     machine.train(1, [2])
     assert not re.search(f"{KEY}|unknown-form".encode(), b"".join(files_of(machine.bucket).values()))
-    assert (machine.bucket / "samples/eval_000001.jsonl").read_text() == "tool: ***"
+    assert (machine.bucket / "samples/step_000001.jsonl").read_text() == "tool: ***"
     second = Machine(tmp_path, "second")
     write(second.folder, {"config.yaml": "# mine"})
     second.fetch()
     assert (second.folder / "config.yaml").read_text() == "# mine"
     assert (second.folder / "config.megarl.yaml").read_text() == config_record(machine.config)
+
+
+@pytest.mark.parametrize("key", [KEY, 'Zq81"mm\\Xw0PbT4', "8123456789012345"])
+def test_redaction_leaves_what_a_resume_reads_and_the_format_of_all_else(key, tmp_path, monkeypatch):
+    monkeypatch.setenv("STORE_ACCESS_KEY", key)
+    machine = Machine(tmp_path, "run", f"run.wandb_project={key}")
+    machine.save(1, score=0.8123456789012345)
+    sample = {"prompt_id": f"{key}:1", "reward": 0.8123456789012345, "turns": [{"said": f"it is {key}"}]}
+    texts = dict.fromkeys(["samples/eval_000001.jsonl", "samples/step_000001.jsonl"], json.dumps(sample) + "\n")
+    write(machine.folder, texts | {"history/001/config.yaml": config_record(machine.config), "logs/megarl.log": key})
+    with SummaryWriter(machine.folder / "tensorboard") as board:
+        board.add_text("responses/1", f"it is {key}", 1)
+    machine.train(1, [])
+    for name in ("config.yaml", "metrics.jsonl"):
+        assert (machine.bucket / name).read_bytes() == (machine.folder / name).read_bytes()
+    for name in texts:
+        assert json.loads((machine.bucket / name).read_text()) == sample | {"turns": [{"said": "it is ***"}]}
+    assert load_config(machine.bucket / "history/001/config.yaml").run.wandb_project == "***"
+    assert (machine.bucket / "logs/megarl.log").read_text() == "***"
+    *_, event = LegacyEventFileLoader(str(next(machine.bucket.glob("tensorboard/*")))).Load()
+    assert event.summary.value[0].tensor.string_val == [b"it is " + b"*" * len(key)]
 
 
 @pytest.mark.parametrize("key", ["run.mirror", "data.train", "data.eval", "data.validation"])

@@ -1,33 +1,30 @@
-"""A run's files under a URL, by their names in its folder, and the record that says whose they are.
+"""A run's files under a URL, by their names in its folder.
 
-The mirror's mirror.json has the run's id and the attempt that may write. That of the run's folder has the id too, and
-what the folder has sent or fetched.
+On S3 this uses only the calls that Google's S3 interface, R2 and MinIO have too: ListObjectsV2, HeadObject, GetObject,
+PutObject, CopyObject, DeleteObject and multipart uploads.
 """
 
-import json
-import re
+import queue
 import time
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from fsspec.callbacks import Callback
 
-from megarl.runtime.files import read_json
-from megarl.runtime.storage.outputs import check_own
-from megarl.runtime.storage.shared import refresh
 from megarl.runtime.storage.urls import open_url
-from megarl.types import UserError
+from megarl.runtime.threads import in_thread, within
 
-RECORD, LATEST = "mirror.json", "checkpoints/LATEST"
-COMPLETE = "metadata.json"  # a checkpoint's last file to arrive, and its first to be deleted
 TRANSFERS = 4  # files at a time; s3fs holds up to 500 MiB of each in memory
+COPY_BYTES = 5 * 2**30  # the limit of CopyObject
+PART_BYTES = 64 * 2**20  # of a larger object, which is copied through this process
 
 
 class Bucket:
-    """Every method may raise any error of the storage's library."""
+    """Every method may raise any error of the storage's library.
+
+    A write that is cut off may leave an empty or a short object, as on SeaweedFS. A copy has no body to cut off.
+    """
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -36,33 +33,30 @@ class Bucket:
         self.moved = time.monotonic()  # when bytes were last transferred
         self.is_closed = False
 
-    def names(self) -> set[str]:
-        """Return the names of all files, except unfinished ones and any that would leave a run's folder."""
-        prefix = f"{self._root}/"
-        names = (path.removeprefix(prefix) for path in self._fs.find(self._root) if path.startswith(prefix))
-        return {name for name in names if not name.endswith(".partial") and not {"", ".."} & {*name.split("/")}}
+    def sizes(self, folder: str = "") -> dict[str, int]:
+        """Return the size of each file, except for unfinished ones and any that would leave a run's folder."""
+        prefix, entries = f"{self._root}/", self._fs.find(f"{self._root}/{folder}".rstrip("/"), detail=True)
+        sizes = {path.removeprefix(prefix): entry["size"] for path, entry in entries.items() if path.startswith(prefix)}
+        return {
+            name: size
+            for name, size in sizes.items()
+            if not name.endswith(".partial") and not {"", ".."} & {*name.split("/")}
+        }
+
+    def answers_within(self, seconds: float, name: str) -> bool:
+        """Return whether the storage answers a question about this file in time, whether or not it has the file."""
+
+        def ask() -> bool:
+            self._fs.exists(f"{self._root}/{name}")
+            return True
+
+        return within(seconds, ask, otherwise=False)
 
     def read(self, name: str) -> bytes:
         """Return b"" for a file that doesn't exist."""
         with suppress(FileNotFoundError):
             return self._fs.cat_file(f"{self._root}/{name}")
         return b""
-
-    def record(self) -> dict[str, Any]:
-        """Return the mirror's record; empty if there are no files. Raises UserError if they aren't known as a run's."""
-        with suppress(ValueError):
-            record = json.loads(self.read(RECORD))
-            if isinstance(record, dict) and "megarl_run" in record:
-                return record
-        if self.names():
-            raise UserError(f"run.mirror={self.url} has files but no valid {RECORD}; restore that, or name another URL")
-        return {}
-
-    def latest(self) -> int:
-        """Return the step that LATEST names, or if that is damaged, the newest complete one; 0 if there is none."""
-        text = self.read(LATEST)
-        match = re.fullmatch(rb"step_(\d+)\s*", text)
-        return int(match[1]) if match else max(checkpoint_steps(self.names()), default=0)
 
     def write(self, name: str, content: bytes) -> None:
         self._create(name, lambda path: self._fs.pipe_file(path, content))
@@ -75,16 +69,37 @@ class Bucket:
         file.parent.mkdir(parents=True, exist_ok=True)
         self._fs.get_file(f"{self._root}/{name}", str(file))
 
-    def move(self, name: str, target: str) -> None:
-        self._create(target, lambda path: self._fs.mv(f"{self._root}/{name}", path))
+    def copy(self, name: str, target: str, size: int) -> None:
+        """Copy a file of `size` bytes."""
+        self._create(target, lambda path: self._copy(f"{self._root}/{name}", path, size))
 
     def remove(self, name: str) -> None:
-        """Remove a file or a folder."""
+        self._advance()
         with suppress(FileNotFoundError):
-            self._fs.rm(f"{self._root}/{name}", recursive=True)
+            self._fs.rm_file(f"{self._root}/{name}")
+
+    def remove_folder(self, folder: str, names: Iterable[str]) -> None:
+        """Remove a folder, whose files are among these names."""
+        in_parallel(self.remove, [name for name in names if name.startswith(f"{folder}/")])
+        if not self._fs.async_impl:  # a file system has real folders
+            with suppress(FileNotFoundError):
+                self._fs.rm(f"{self._root}/{folder}", recursive=True)
+
+    def _copy(self, source: str, target: str, size: int) -> None:
+        """s3fs's own copy of a large object needs UploadPartCopy, which Google lacks."""
+        if "s3" not in self._fs.protocol:
+            self._fs.cp_file(source, target)
+        elif size <= COPY_BYTES:
+            (bucket, key, _), (_, new_key, _) = self._fs.split_path(source), self._fs.split_path(target)
+            self._fs.call_s3("copy_object", Bucket=bucket, Key=new_key, CopySource={"Bucket": bucket, "Key": key})
+        else:
+            with self._fs.open(source, cache_type="none") as old, self._fs.open(target, "wb", PART_BYTES) as new:
+                while part := old.read(PART_BYTES):
+                    new.write(part)
+                    self._advance()
 
     def _create(self, name: str, write: Callable[[str], object]) -> None:
-        """An object appears whole or not at all. In a file system, that takes a rename."""
+        """In a file system, a rename keeps readers from seeing a part of the file."""
         self._advance()
         path = f"{self._root}/{name}"
         if self._fs.async_impl:
@@ -102,27 +117,23 @@ class Bucket:
         self.moved = time.monotonic()
 
 
-def checkpoint_name(step: int) -> str:
-    return f"checkpoints/step_{step:06d}"
-
-
-def checkpoint_steps(names: Iterable[str]) -> list[int]:
-    """Return the steps of the complete checkpoints among a mirror's files, in order."""
-    matches = (re.fullmatch(rf"checkpoints/step_(\d+)/{COMPLETE}", name) for name in names)
-    return sorted(int(match[1]) for match in matches if match)
-
-
-def local_record(folder: Path) -> dict[str, Any]:
-    check_own(refresh(folder / RECORD), r'\{"megarl_run": ')
-    return read_json(folder / RECORD) if (folder / RECORD).is_file() else {}
-
-
-def stamp(file: Path) -> list[int]:
-    """Return what tells whether a file has changed since it was sent or fetched."""
-    stat = file.stat()
-    return [stat.st_size, stat.st_mtime_ns]
-
-
 def in_parallel(transfer: Callable[[str], object], names: Iterable[str]) -> None:
-    with ThreadPoolExecutor(TRANSFERS, "mirror") as pool:
-        list(pool.map(transfer, sorted(names)))
+    """Raise the first error, once all threads have ended. An executor's threads would keep the process from exiting
+    while a server is silent."""
+    waiting, ordered = queue.Queue[str](), sorted(names)
+    for name in ordered:
+        waiting.put(name)
+    waiting.shutdown()
+
+    def work() -> None:
+        try:
+            with suppress(queue.ShutDown):
+                while True:
+                    transfer(waiting.get())
+        finally:
+            waiting.shutdown(immediate=True)  # after an error, the other threads begin no further transfer
+
+    workers = [in_thread(work, "mirror") for _ in ordered[:TRANSFERS]]
+    for error in [worker.exception() for worker in workers]:
+        if error:
+            raise error

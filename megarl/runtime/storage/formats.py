@@ -7,7 +7,7 @@
 5  releases 7fd5525d to 970f1acd
 6  release eabfa9ae: inputs.json states its format and releases, and has fingerprints of the data's source files; an
    evaluation stores its samples as a run does, one on each line, and a sample without a score has a null reward
-7  config.yaml has the provenance of its settings
+7  config.yaml has the provenance of its settings; a mirror has an index of its records
 
 The `migrate_` functions change no file, so reports, exports and conversions only read. A folder that is continued by
 another release gets `upgrade_run` or `upgrade_evaluation` once, under its lock. It keeps its state and its settings,
@@ -123,6 +123,14 @@ def migrate_sources(config: dict[str, Any], record: Inputs) -> dict[str, Any]:
         if "train" in (data := _below(task, "data")):
             data["train"] = renamed(data["train"])
     return config
+
+
+def migrate_mirrored_config(file: Path, url: str) -> None:
+    """Repair a config just downloaded from a mirror of format 6, which hid a key's text even in its own URL."""
+    text = file.read_text(encoding="utf-8", errors="replace")
+    repaired = re.sub(r"(?m)^  mirror: .*\*\*\*.*$", lambda _: f"  mirror: {json.dumps(url)}", text)
+    if repaired != text:
+        file.write_text(repaired, encoding="utf-8")
 
 
 def migrate_origins(record: Inputs) -> dict[str, str]:
