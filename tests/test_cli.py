@@ -239,7 +239,7 @@ def snapshot(folder):
 def test_a_file_that_is_no_part_of_the_model_is_named(project, capsys):
     shutil.copy(project / "model/model.safetensors", project / "model/old.safetensors")
     check_run(load_config(project / "config.yaml"), "train", resume=False)
-    assert capsys.readouterr().err.endswith("not part of the model and are ignored: old.safetensors\n")
+    assert capsys.readouterr().err.endswith("ignored and exports lack them: old.safetensors\n")
 
 
 def test_the_project_is_fine_without_a_mistake(project):

@@ -9,12 +9,15 @@ from pathlib import Path
 import pytest
 import torch
 from model_families import DISTINCT, families_with
-from safetensors.torch import load_file
+from mtp_heads import WITH_HEAD, add_head
+from safetensors.torch import load_file, save_file
+from tiny_models import make_model
 
 from megarl.learner.conversion import convert as module
 from megarl.learner.conversion.convert import certificate_of, convert
 from megarl.learner.conversion.layers import LayeredModel
 from megarl.models.family import architecture, read_hf_config
+from megarl.models.storage.carried import carried_tensors
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.runtime.files import NotWritten
 from megarl.types import UserError
@@ -71,6 +74,20 @@ def test_a_conversion_and_back_keeps_every_bit_also_of_an_mtp_layer(family, requ
     keys = json.loads((tmp_path / "out/config.json").read_text())
     routing = {"scoring_func": "sigmoid", "topk_method": "noaux_tc"}  # without them vLLM routes otherwise
     assert keys.items() >= ({"first_k_dense_replace": 1} if family == "glm4_moe_lite" else routing).items()
+
+
+@pytest.mark.parametrize("family", WITH_HEAD)
+def test_an_export_has_the_declared_mtp_head_or_says_that_it_lacks_it(family, mesh, tmp_path):
+    add_head(source := make_model(tmp_path / "model", family))
+    convert("to-megatron", source, tmp_path / "checkpoint", None, mesh)
+    assert "no MTP head" not in convert("to-hf", tmp_path / "checkpoint", tmp_path / "out", None, mesh)
+    before, after = (carried_tensors(folder) for folder in (source, tmp_path / "out"))
+    assert before and all(before[name].equals(after[name]) for name in before)
+    tensors = load_file(source / "model.safetensors")
+    assert {name for name in tensors if name.startswith("mtp.")} <= after.keys()
+    save_file({name: tensors[name] for name in tensors.keys() - after.keys()}, source / "model.safetensors")
+    convert("to-megatron", source, tmp_path / "headless", None, mesh)
+    assert "no MTP head" in convert("to-hf", tmp_path / "headless", tmp_path / "without", None, mesh)
 
 
 @pytest.mark.parametrize("family", DISTINCT)

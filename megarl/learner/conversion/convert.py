@@ -27,7 +27,7 @@ from megarl.learner.modules.lora import add_adapters, save_adapters
 from megarl.learner.modules.token_rows import add_token_rows
 from megarl.learner.weights import checked_files
 from megarl.models.family import architecture, read_hf_config
-from megarl.models.storage.carried import carried_tensors, compare_carried
+from megarl.models.storage.carried import carried_tensors, compare_carried, lacks_declared_head
 from megarl.models.storage.find_checkpoint import find_checkpoint
 from megarl.models.storage.hugging_face import HuggingFaceFiles, save_hf_model
 from megarl.models.weights import FLOAT32, hf_names, hf_shape, to_store
@@ -112,7 +112,8 @@ def to_hf(
             proof = certificate(layered, load, precision, written, written, mesh, of_checkpoint=about, carried=carried)
     if certify:
         write_whole(certificate_of(out), proof)
-    return _summary(out, len(hf_names(arch)), model, precision, dtypes, carried)
+    dropped = f"; no MTP head, which config.json declares but {base or checkpoint} lacks" * lacks_declared_head(out)
+    return _summary(out, len(hf_names(arch)), model, precision, dtypes, carried) + dropped
 
 
 def _from_checkpoint(model: Stage, mesh: Mesh, shards: Shards) -> Load:

@@ -122,7 +122,8 @@ def _checked_folder(key: str, path: str, weights: bool, adapter: str | None = No
             key,
         )
     if files is not None and files.unread:
-        note(f"{key}={path}: these files are not part of the model and are ignored: {', '.join(files.unread)}", key)
+        unread = ", ".join(files.unread)
+        note(f"{key}={path}: these are not part of the model, so they are ignored and exports lack them: {unread}", key)
     for file in model_files(path):
         if not os.access(file, os.R_OK):
             raise UserError(f"{file} can't be read; check its permissions")
