@@ -113,13 +113,13 @@ def fetch_record(bucket: Bucket, contents: Contents, name: str, file: Path) -> b
 
     If there is none, `file` is absent. Raises UserError if a resume needs it.
     """
-    current, *earlier = (index.records.get(name) for index in contents.indexes.values())
+    current, earlier, *_ = [*(index.records.get(name) for index in contents.indexes.values()), None]
     found = _download(bucket, name, file)
     if found == current:
         return True
     for version in _versions(bucket, contents, name):
         if _download(bucket, version.name, file) == version:
-            if found not in earlier or version in earlier:  # else its upload was only cut off before the copy
+            if found != earlier or version != current:  # else its upload was only cut off before the copy
                 which = "its verified copy" if version == current else "another version"
                 log(alarm(CORRECTED, f"{bucket.url}/{name} is damaged: {which} is used"))
             return False
