@@ -10,7 +10,7 @@ from itertools import permutations
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from megarl.data.decontamination import EvaluationProblems, digest
+from megarl.data.decontamination import Overlaps, digest
 from megarl.data.sources import Rows
 from megarl.types import UserError
 
@@ -63,10 +63,12 @@ def equation(problem: Problem) -> str | None:
 
 def training_problems(mawps: list[Problem], svamp: list[Problem]) -> tuple[list[Problem], dict[str, int]]:
     """Return the short one-step problems of MAWPS that overlap with none of SVAMP, and the counts on the way."""
-    held_out = EvaluationProblems()
+    held_out = Overlaps()
     for index, problem in enumerate(svamp):
         held_out.add(str(index), problem.question)
-    matches = {problem: match for problem in mawps if (match := held_out.find(problem.question))}
+    texts = {digest(problem.question) for problem in svamp}
+    same = {problem for problem in mawps if digest(problem.question) in texts}
+    matches = same | {problem for problem in mawps if held_out.find(problem.question)}
     kept = [
         problem
         for problem in mawps
@@ -75,7 +77,7 @@ def training_problems(mawps: list[Problem], svamp: list[Problem]) -> tuple[list[
     counts = {
         "mawps": len(mawps),
         "svamp": len(svamp),
-        "same_text": sum(match.how == "same text" for match in matches.values()),
+        "same_text": len(same),
         "overlapping": len(matches),
         "train": len(kept),
     }

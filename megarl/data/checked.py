@@ -30,5 +30,5 @@ class CheckedData:
         rows = [*self.problems.unusable[split], *self.selections[split].rejected]
         if split == "train" and config.data.decontaminate:
             copies = {copy.row: copy for copy in self.problems.copies}.values()
-            rows += [Unusable(copy.source, copy.id, f"a copy of {copy.original_id} of data.eval") for copy in copies]
+            rows += [Unusable(copy.source, copy.id, f"a copy of the held-out {copy.original_id}") for copy in copies]
         return [*rows, *self.skipped] if split == "train" else rows

@@ -195,7 +195,8 @@ class Problems(Sequence[Problem]):
     def restored(cls, state: dict[str, Any], rows: IO[bytes]) -> Problems:
         """Undo `stored_state` and `store_rows`."""
         problems = object.__new__(cls)
-        vars(problems).update(state, _is_trusted=False)
+        vars(problems).update(state)
+        problems._is_trusted = False
         with tempfile.TemporaryFile() as file:
             shutil.copyfileobj(rows, file, 1 << 20)
             problems._hold(os.dup(file.fileno()))

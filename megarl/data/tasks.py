@@ -7,23 +7,32 @@ from dataclasses import replace
 from megarl.config import Config
 from megarl.config.evaluation_sets import GYM, set_name
 from megarl.config.tasks import naming
-from megarl.data.checks.held_out import trained_copies
+from megarl.data.checks.held_out import HeldOutProblems, evaluation_questions
 from megarl.data.generators.gym import check_held_out
 from megarl.data.loading import LoadedData, Loader, Split, Splits, load_splits
 from megarl.data.origins import Origins
 from megarl.data.problems import Problem, Problems, Unusable
 from megarl.plugins.gym import EXECUTING
 from megarl.plugins.loader import terms
+from megarl.runtime.messages.log import ADVICE
+from megarl.runtime.messages.terminal import warn
 from megarl.types import UserError
 
 
 def load_tasks(config: Config, command: str, begun: Origins | None = None) -> LoadedData:
     """Load the problems of the splits that a command uses, and find the copies among them. Raises UserError."""
     problems = _load(config, command, begun)
-    if command == "train" and "eval" in problems:
-        playing = {name for name, task in config.of_tasks.items() if task.environment.may_score}
-        return replace(problems, copies=trained_copies(problems["train"], problems["eval"], playing))
-    return problems
+    if command == "eval" or "eval" not in problems and not config.data.eval:
+        return problems
+    held_out, has_answers = HeldOutProblems(), command != "sft"
+    if "eval" in problems:
+        held_out.add(config, problems["eval"], has_answers)
+    if command == "sft" and config.data.eval:  # on which its model will be evaluated
+        try:
+            held_out.add(config, evaluation_questions(config.data, begun), has_answers)
+        except UserError as error:
+            warn(ADVICE, f"{error}; so copies of its problems stay in data.train", "data.eval")
+    return replace(problems, copies=held_out.copies_among(config, problems["train"], has_answers))
 
 
 def trained_counts(config: Config, problems: LoadedData) -> dict[str, int]:

@@ -183,7 +183,7 @@ def rows(folder: Path, count: int) -> None:
 
 def prepared(folder: Path) -> Work:
     arguments = [f"{folder}/rows.jsonl", "--out", "out.jsonl", "--problem-column", "problem"]
-    arguments += ["--tokenizer", f"{folder}/hf", "--decontaminate", f"held={folder}/held.jsonl"]
+    arguments += ["--tokenizer", f"{folder}/hf", "--ngram", "13", "--decontaminate", f"held={folder}/held.jsonl"]
     return partial(prepare_data, arguments)
 
 

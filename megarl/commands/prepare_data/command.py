@@ -3,6 +3,7 @@
 import argparse
 import os
 import re
+import shlex
 import sys
 import time
 from contextlib import suppress
@@ -40,7 +41,7 @@ FILE.dropped.jsonl (every dropped row and why) and, with --eval-fraction, FILE.e
 
 examples:
   megarl prepare-data numina --out data/numina.jsonl --config my.yaml \\
-      --decontaminate math500 minerva olympiadbench
+      --decontaminate math500 minerva olympiadbench --ngram 13
   megarl prepare-data problems.parquet --out data/mine.jsonl \\
       --problem-column text --answer-column solution --answer-rule boxed \\
       --tokenizer models/llama-3.2-3b-instruct --setting paper
@@ -111,7 +112,8 @@ def _parser(name: str) -> argparse.ArgumentParser:
         metavar="SET",
         help=f"evaluation sets, as in data.eval: {', '.join(EVALUATION_SETS)}, NAME=FILE, or a file",
     )
-    drop.add_argument("--ngram", type=_positive, default=NGRAM, help=f"n-gram length, in words (default: {NGRAM})")
+    text = f"also drop problems that overlap with an evaluation problem by n-grams of N words, e.g. {NGRAM}"
+    drop.add_argument("--ngram", type=_positive, metavar="N", help=text)
     drop.add_argument(
         "--evaluation", type=path, metavar="RUN", help="run.dir of a megarl eval of these problems: drop by difficulty"
     )
@@ -303,6 +305,11 @@ def _show(job: Preparation, manifest: dict, prefix: str) -> None:
             f"{manifest['duplicates_with_another_answer']} duplicates have a different answer from their first "
             "occurrence"
         )
+    if overlapping := manifest["decontamination"]["kept_overlapping"]:
+        console.print(
+            f"{overlapping:,} kept rows share much of their text with an evaluation problem, as near copies or as "
+            f"other questions about the same text; to drop them, add --ngram {NGRAM}"
+        )
     data = job.prompts or DataConfig(train=job.source)
     overrides = {"train": str(job.out)} | overrides_of(data, job.problem_set.layouts)
     changes = [
@@ -310,7 +317,7 @@ def _show(job: Preparation, manifest: dict, prefix: str) -> None:
         for key, value in overrides.items()
         if key == "train" or getattr(data, key) != value
     ]
-    console.print(f"train with {' '.join(changes)}")
+    console.print(f"train with {shlex.join(changes)}")
 
 
 def _positive(text: str) -> int:

@@ -1,7 +1,7 @@
 """Turn a source of problems into training data, a block of rows at a time, and account for every row.
 
 A row goes through, in this order: reading (problem and reference answer), duplicates, difficulty, length of the prompt,
-split. After the last row, the problems that overlap with an evaluation problem or a held-out one are dropped. Dropped
+split. After the last row, the copies of an evaluation problem or of a held-out one are dropped. Dropped
 rows are written beside the result with the reason. Memory holds a hash of each distinct problem and the evaluation
 problems, but only a few blocks of rows, so the source may be larger than memory. Lengths and overlaps don't depend on
 other rows, so several processes find them.
@@ -21,22 +21,24 @@ import platform
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
+from dataclasses import dataclass, field
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from megarl.commands.prepare_data.contamination import Source, Texts
+from megarl.commands.prepare_data.contamination import Contaminant, Contamination
 from megarl.commands.prepare_data.output_files import ELSEWHERE, OutputFile, encode_row
 from megarl.commands.prepare_data.preparation import Preparation
 from megarl.commands.prepare_data.prepared_rows import RowReader
-from megarl.commands.prepare_data.row_checks import Checks, Row
+from megarl.commands.prepare_data.row_checks import Checks, Dropped, Row
+from megarl.data import columns
 from megarl.data.benchmarks import MissingColumn, UnusableRow
 from megarl.data.blocks import blocks_of, mapped
 from megarl.data.checks.unusable import FIRST_ROWS, recorded
-from megarl.data.columns import has, row_id_of, value_of
-from megarl.data.decontamination import Match, canonical
+from megarl.data.copies import Compared, Source
+from megarl.data.decontamination import canonical
 from megarl.data.images import unread_column
 from megarl.data.problems import Problem
 from megarl.data.prompts import stable_hash
@@ -55,169 +57,238 @@ REASONS = ("unusable", "duplicate", "difficulty", "too_long", "contaminated")
 Advance = Callable[[str, int, int, int | None], None]  # called with (stage, rows so far, progress, its total or None)
 
 
-def prepare(job: Preparation, advance: Advance | None = None) -> dict[str, Any]:
+@dataclass
+class Counts:
+    """What has become of the rows so far."""
+
+    rows: Counter[str] = field(default_factory=lambda: Counter(dict.fromkeys(("read", *REASONS, "train", "eval"), 0)))
+    contaminated: Counter[str] = field(default_factory=Counter)  # by evaluation set
+    kept_overlapping: int = 0  # rows that only --ngram would drop
+
+
+def prepare(job: Preparation, advance: Advance = lambda *_: None) -> dict[str, Any]:
     """Write the files; return the manifest. If that can't be done, raises UserError and leaves nothing behind."""
     for path in job.files.values():
         if os.path.lexists(path):
             raise UserError(f"{path} exists; name another --out")
-    rows = Rows("SOURCE", job.source, job.problem_set.subset, job.problem_set.split, streaming=True)
-    rows.expected = job.problem_set.columns
-    files = files_of("SOURCE", rows.name) if is_file_name(rows.name) else []
-    source_hash = hashlib.sha256()
-    reader = RowReader(job.problem_set, rows, job.prompts, job.reward, job.keeps_all_columns, job.environment)
-    checks = Checks(job, reader)
-    compares = bool(job.decontaminate or job.eval_fraction)  # rows are then written twice, first with their texts
-    counts: Counter[str] = Counter(dict.fromkeys(("read", *REASONS, "train", "eval"), 0))
-    first_unusable = ""
-
-    def read() -> Iterator[Row]:
-        nonlocal first_unusable
-        unread, unusable = None, 0
-        for where, row in islice(rows, job.limit):
-            counts["read"] += 1
-            if not files:
-                source_hash.update(json.dumps(row, sort_keys=True, default=str).encode())
-            if advance:
-                advance("read", counts["read"], rows.done, rows.total)
-            if not (unread or job.prompts and job.prompts.images) and (unread := unread_column(row)):
-                harmful(
-                    Harmful.UNSEEN_MEDIA,
-                    f"{where}: the output won't have the images of {unread}; give a --config with data.images=true",
-                )
-            layout, place = job.problem_set.layout_of(row), rows.id_of(where)
-            try:
-                if isinstance(row, SkippedRow):
-                    raise UnusableRow(row.reason)
-                as_read, problem, columns = reader.read(where, row, layout)
-                problem, texts = problem.replaced(id=place, row={}), checks.texts_of(as_read, problem)
-                reason, detail = checks.reason_to_drop(problem, texts, counts["read"])
-            except UnusableRow as error:
-                unusable += 1
-                if isinstance(error, MissingColumn) and counts["read"] == unusable >= FIRST_ROWS:
-                    raise
-                first_unusable = first_unusable or f"; {error}"
-                question = " ".join(str(value_of(row, column)) for column in layout.problem if has(row, column))
-                problem, texts = Problem(place, question, "", ""), Texts([], question, [])
-                reason, detail = "unusable", recorded(job.source, where, error).reason
-            line = "" if reason else encode_row({"id": row_id_of(row) or place, **columns})
-            yield Row(where, problem, texts, line, reason, detail)
-
-    with ExitStack() as stack:
+    counts = Counts()
+    source = SourceRows(job, counts, advance)
+    with ExitStack() as held:
         with writing(job.out.parent, ELSEWHERE):
-            scratch_folder = stack.enter_context(scratch(job.out.parent, job.out.name))
-        outputs = {name: stack.enter_context(OutputFile(path, scratch_folder)) for name, path in job.files.items()}
-        for (where, problem, texts, line, reason, detail), excess in stack.enter_context(
-            closing(checks.with_excess(read()))
-        ):
-            question = problem.text
-            if excess:
-                reason, detail = "too_long", excess
-            if reason:
-                counts[reason] += 1
-                outputs["dropped"].write({"where": where, "reason": reason, "detail": detail, "question": question})
-                continue
-            kind = "eval" if job.eval_fraction and _draw(job.seed, question, texts) < job.eval_fraction else "train"
-            counts[kind] += 1
-            if compares:
-                line = f"{msgspec.json.encode([problem.id, *texts]).decode()}\t{line}"
-            outputs[kind].write_line(line)
+            scratch_folder = held.enter_context(scratch(job.out.parent, job.out.name))
+        outputs = {name: held.enter_context(OutputFile(path, scratch_folder)) for name, path in job.files.items()}
+        with closing(source.checks.measured_rows(iter(source))) as rows:
+            _split(job, rows, outputs, counts)
+        source.report()
+        if job.compares:
+            outputs |= _decontaminated(job, outputs, source.checks.evaluation, counts, advance, held)
+        _check_some_are_left(job, counts, source.first_unusable)
+        return _publish(job, outputs, source, counts)
+
+
+class SourceRows:
+    """Reads the source's rows, and puts each through the checks that depend on earlier rows."""
+
+    def __init__(self, job: Preparation, counts: Counts, advance: Advance) -> None:
+        self._job, self._counts, self._advance = job, counts, advance
+        self._rows = Rows("SOURCE", job.source, job.problem_set.subset, job.problem_set.split, streaming=True)
+        self._rows.expected = job.problem_set.columns
+        self._files = files_of("SOURCE", self._rows.name) if is_file_name(self._rows.name) else []
+        self._hash = hashlib.sha256()  # of the rows, if the source is not files
+        self._reader = RowReader(
+            job.problem_set, self._rows, job.prompts, job.reward, job.keeps_all_columns, job.environment
+        )
+        self._loses_images = not (job.prompts and job.prompts.images)  # until that has been reported
+        self._unusable = 0
+        self.checks = Checks(job, self._reader)
+        self.first_unusable = ""
+
+    def __iter__(self) -> Iterator[Row]:
+        for number, (where, row) in enumerate(islice(self._rows, self._job.limit), 1):
+            self._counts.rows["read"] = number
+            if not self._files:
+                self._hash.update(json.dumps(row, sort_keys=True, default=str).encode())
+            self._advance("read", number, self._rows.done, self._rows.total)
+            self._check_images(where, row)
+            try:
+                yield self._checked(where, row, number)
+            except UnusableRow as error:
+                self._unusable += 1
+                if isinstance(error, MissingColumn) and number == self._unusable >= FIRST_ROWS:
+                    raise
+                yield self._unusable_row(where, row, error)
+
+    def report(self) -> None:
+        """Report on the whole source, after its last row. Raises UserError."""
         with accepting(Harmful):  # the output keeps these columns, so a run's checks judge them under its config
-            reader.report()
-        if checks.measured[False] and not checks.measured[True]:
+            self._reader.report()
+        if self.checks.measured[False] and not self.checks.measured[True]:
             raise UserError(
-                f"--evaluation {job.evaluation} has no right or wrong response to any row of {job.source}; evaluate "
-                "this data, with a reward that judges correctness"
+                f"--evaluation {self._job.evaluation} has no right or wrong response to any row of {self._job.source}; "
+                "evaluate this data, with a reward that judges correctness"
             )
-        if compares:
-            _drop_contaminated(outputs, stack, checks, counts, advance)
-        if not counts["train"]:
-            told = [f"{counts[reason]} {reason}" for reason in REASONS if counts[reason]]
-            told += [f"{counts['eval']} held out by --eval-fraction"] * (counts["eval"] > 0)
-            raise UserError(
-                f"{job.source}: of {counts['read']} rows none is left to train on ({', '.join(told) or 'no rows'})"
-                + first_unusable
-            )
-        last = outputs.pop("manifest")
-        if not job.eval_fraction:
-            outputs.pop("eval")
-        manifest = {
-            "source": {
-                "name": job.source,
-                **({} if files else {"subset": job.problem_set.subset, "split": job.problem_set.split}),
-                **({"revision": rows.revision} if rows.revision else {}),
-                "sha256": _sha256(files) if files else source_hash.hexdigest(),
-                "hashed": f"{len(files)} files" if len(files) > 1 else "the file" if files else "the rows read",
-            },
-            "counts": dict(counts),
-            "duplicates_with_another_answer": checks.conflicts,
-            "decontamination": {"ngram": job.ngram, "sets": checks.sets, "contaminated": dict(checks.contaminated)},
-            "difficulty": job.evaluation
-            and {"evaluation": str(job.evaluation), "pass_rate": job.pass_rate, "unmeasured": checks.measured[False]},
-            "prompt": checks.prompt,
-            "split": {"eval_fraction": job.eval_fraction, "seed": job.seed},
-            "limit": job.limit,
-            "layouts": [[" ".join(layout.problem), layout.answer, layout.rule] for layout in job.problem_set.layouts],
-            "files": {out.path.name: {"rows": out.rows, "sha256": out.finish()} for out in outputs.values()},
-            "versions": {"python": platform.python_version(), **package_versions(("megarl", "transformers"))},
-        }
-        last.write_line(json.dumps(manifest, ensure_ascii=False, indent=2, default=str))
-        last.finish()
-        for output in (*outputs.values(), last):
-            output.commit()
-    return manifest
+
+    def description(self) -> dict[str, Any]:
+        """Return the source's entry in the manifest."""
+        entry: dict[str, Any] = {"name": self._job.source}
+        if not self._files:
+            entry |= {"subset": self._job.problem_set.subset, "split": self._job.problem_set.split}
+        if self._rows.revision:
+            entry["revision"] = self._rows.revision
+        if not self._files:
+            return entry | {"sha256": self._hash.hexdigest(), "hashed": "the rows read"}
+        hashed = "the file" if len(self._files) == 1 else f"{len(self._files)} files"
+        return entry | {"sha256": _sha256(self._files), "hashed": hashed}
+
+    def _check_images(self, where: str, row: columns.Row) -> None:
+        if self._loses_images and (column := unread_column(row)):
+            self._loses_images = False
+            words = f"{where}: the output won't have the images of {column}; give a --config with data.images=true"
+            harmful(Harmful.UNSEEN_MEDIA, words)
+
+    def _checked(self, where: str, row: columns.Row, number: int) -> Row:
+        if isinstance(row, SkippedRow):
+            raise UnusableRow(row.reason)
+        problem, written = self._reader.read(where, row, self._job.problem_set.layout_of(row))
+        texts, place = self._reader.compared(problem), self._rows.id_of(where)
+        problem = problem.replaced(id=place, row={})
+        dropped = self.checks.reason_to_drop(problem, texts, number)
+        line = "" if dropped else encode_row({"id": columns.row_id_of(row) or place, **written})
+        return Row(where, problem, texts, line, dropped)
+
+    def _unusable_row(self, where: str, row: columns.Row, error: UnusableRow) -> Row:
+        self.first_unusable = self.first_unusable or str(error)
+        names = [name for name in self._job.problem_set.layout_of(row).problem if columns.has(row, name)]
+        question = " ".join(str(columns.value_of(row, name)) for name in names)
+        dropped = Dropped("unusable", recorded(self._job.source, where, error).reason)
+        return Row(where, Problem(self._rows.id_of(where), question, "", ""), Compared(question), "", dropped)
 
 
-def _compared(line: str) -> tuple[str, Texts]:
-    """Return the id and the texts with which a line begins until it has been compared. JSON has no tab."""
-    where, *texts = msgspec.json.decode(line.partition("\t")[0])
-    return where, Texts(*texts)
+def _split(job: Preparation, rows: Iterator[Row], outputs: dict[str, OutputFile], counts: Counts) -> None:
+    """Write each row to the file of the training, the held-out or the dropped rows."""
+    for row in rows:
+        if row.dropped:
+            counts.rows[row.dropped.reason] += 1
+            outputs["dropped"].write({"where": row.where, **row.dropped._asdict(), "question": row.problem.text})
+            continue
+        kind = "eval" if job.eval_fraction and _draw(job.seed, row) < job.eval_fraction else "train"
+        counts.rows[kind] += 1
+        outputs[kind].write_line(_with_texts(row) if job.compares else row.line)
 
 
-def _drop_contaminated(
-    outputs: dict[str, OutputFile], stack: ExitStack, checks: Checks, counts: Counter[str], advance: Advance | None
-) -> None:
-    """Rewrite the kept problems without those that overlap with an evaluation problem.
+def _draw(seed: int, row: Row) -> float:
+    """Return a number in [0, 1) from seed and problem alone, so a split stays when other rows come or go."""
+    question, texts = row.problem.text, row.texts
+    parts = (*texts.context, texts.system, *texts.images, *(texts.episode or {}).values())
+    passages = [part for part in parts if part not in question]
+    return stable_hash(seed, "split", canonical("\n".join([*passages, question]))) / 2**63
+
+
+def _with_texts(row: Row) -> str:
+    """Return a row's line behind its id and its texts, which it has until it has been compared. JSON has no tab."""
+    return f"{msgspec.json.encode([row.problem.id, *row.texts]).decode()}\t{row.line}"
+
+
+def _texts_in(line: str) -> tuple[str, Compared]:
+    problem_id, *texts = msgspec.json.decode(line.partition("\t")[0])
+    return problem_id, Compared(*texts)
+
+
+def _decontaminated(
+    job: Preparation,
+    outputs: dict[str, OutputFile],
+    evaluation: Contamination,
+    counts: Counts,
+    advance: Advance,
+    held: ExitStack,
+) -> dict[str, OutputFile]:
+    """Return new files of the kept problems, without the contaminated ones.
 
     The held-out problems then count as evaluation problems for the training problems.
     """
-    kept = {kind: outputs[kind] for kind in ("eval", "train")}
-    every, compared = sum(output.rows for output in kept.values()), 0
-    written = chain.from_iterable(output.written() for output in kept.values())
-    source = Source(_compared(line)[1] for line in islice(written, 0, None, every // SOME + 1))
+    total, done = outputs["eval"].rows + outputs["train"].rows, 0
+    written = chain(outputs["eval"].written(), outputs["train"].written())
+    source = Source(_texts_in(line)[1] for line in islice(written, 0, None, total // SOME + 1))
 
-    def find(lines: list[str]) -> list[Match | None]:
-        return [checks.evaluation.find(_compared(line)[1], source) for line in lines]
+    def find(lines: list[str]) -> list[Contaminant | None]:
+        return [evaluation.find(_texts_in(line)[1], source) for line in lines]
 
-    for kind, output in kept.items():
-        outputs[kind] = stack.enter_context(OutputFile(output.path, output.scratch_folder))
-        held_out: dict[str, Texts] = {}
-        matches = mapped(find, blocks_of(output.written(), len), lambda line: line.partition("\t")[0])
-        for line, match in stack.enter_context(closing(matches)):
-            compared += 1
-            if advance:
-                advance("compared", compared, compared, every)
-            if match is None:
-                outputs[kind].write_line(line.partition("\t")[2])
-                if kind == "eval":
-                    held_out.update([_compared(line)])
+    clean = {}
+    for kind in ("eval", "train"):
+        clean[kind] = held.enter_context(OutputFile(outputs[kind].path, outputs[kind].scratch_folder))
+        held_out = []
+        compared = mapped(find, blocks_of(outputs[kind].written(), len), lambda line: line.partition("\t")[0])
+        for line, contaminant in held.enter_context(closing(compared)):
+            done += 1
+            advance("compared", done, done, total)
+            if contaminant and (contaminant.is_copy or job.ngram):
+                _drop_contaminated(line, kind, contaminant, outputs["dropped"], counts)
                 continue
-            where, texts = _compared(line)
-            counts[kind] -= 1
-            counts["contaminated"] += 1
-            checks.contaminated[match.problem.partition(":")[0]] += 1
-            dropped = {"where": where, "reason": "contaminated", "detail": f"{match.problem}: {match.how}"}
-            outputs["dropped"].write({**dropped, "question": texts.question})
-        for where, texts in held_out.items():
-            checks.evaluation.add(f"held out:{where}", texts, source)
+            counts.kept_overlapping += contaminant is not None
+            clean[kind].write_line(line.partition("\t")[2])
+            if kind == "eval":
+                held_out.append(_texts_in(line))
+        for problem_id, texts in held_out:
+            evaluation.add(f"held out:{problem_id}", texts, source)
+    return clean
+
+
+def _drop_contaminated(line: str, kind: str, contaminant: Contaminant, dropped: OutputFile, counts: Counts) -> None:
+    problem_id, texts = _texts_in(line)
+    counts.rows[kind] -= 1
+    counts.rows["contaminated"] += 1
+    counts.contaminated[contaminant.id.partition(":")[0]] += 1
+    entry = {"where": problem_id, "reason": "contaminated", "detail": str(contaminant), "question": texts.question}
+    dropped.write(entry)
+
+
+def _check_some_are_left(job: Preparation, counts: Counts, first_unusable: str) -> None:
+    rows = counts.rows
+    if rows["train"]:
+        return
+    fates = [f"{rows[reason]} {reason}" for reason in REASONS if rows[reason]]
+    if rows["eval"]:
+        fates.append(f"{rows['eval']} held out by --eval-fraction")
+    message = f"{job.source}: of {rows['read']} rows none is left to train on ({', '.join(fates) or 'no rows'})"
+    raise UserError(f"{message}; {first_unusable}" if first_unusable else message)
+
+
+def _publish(job: Preparation, outputs: dict[str, OutputFile], source: SourceRows, counts: Counts) -> dict[str, Any]:
+    """Write the manifest, give all files their names, and return the manifest."""
+    kinds = ("train", "eval", "dropped") if job.eval_fraction else ("train", "dropped")
+    files = [outputs[kind] for kind in kinds]
+    manifest = _manifest(job, source, counts, files)
+    outputs["manifest"].write_line(json.dumps(manifest, ensure_ascii=False, indent=2, default=str))
+    outputs["manifest"].finish()
+    for output in (*files, outputs["manifest"]):
+        output.commit()
+    return manifest
+
+
+def _manifest(job: Preparation, source: SourceRows, counts: Counts, files: list[OutputFile]) -> dict[str, Any]:
+    checks = source.checks
+    difficulty = {"evaluation": str(job.evaluation), "pass_rate": job.pass_rate, "unmeasured": checks.measured[False]}
+    return {
+        "source": source.description(),
+        "counts": dict(counts.rows),
+        "duplicates_with_another_answer": checks.conflicts,
+        "decontamination": {
+            "ngram": job.ngram,
+            "sets": checks.sets,
+            "contaminated": dict(counts.contaminated),
+            "kept_overlapping": counts.kept_overlapping,
+        },
+        "difficulty": difficulty if job.evaluation else None,
+        "prompt": checks.prompt,
+        "split": {"eval_fraction": job.eval_fraction, "seed": job.seed},
+        "limit": job.limit,
+        "layouts": [[" ".join(layout.problem), layout.answer, layout.rule] for layout in job.problem_set.layouts],
+        "files": {file.path.name: {"rows": file.rows, "sha256": file.finish()} for file in files},
+        "versions": {"python": platform.python_version(), **package_versions(("megarl", "transformers"))},
+    }
 
 
 def _sha256(files: list[Path]) -> str:
     """Return the hash of a file, or of the hashes of several files, in order."""
     hashes = [sha256(path) for path in files]
     return hashes[0] if len(hashes) == 1 else hashlib.sha256("".join(hashes).encode()).hexdigest()
-
-
-def _draw(seed: int, question: str, texts: Texts) -> float:
-    """Return a number in [0, 1) from seed and problem alone, so a split stays when other rows come or go."""
-    drawn = "\n".join([*(passage for passage in texts.passages if passage not in question), question])
-    return stable_hash(seed, "split", canonical(drawn)) / 2**63

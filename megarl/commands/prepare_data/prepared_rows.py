@@ -4,8 +4,6 @@ The columns that a config reads are written as the source has them, under their 
 the same prompt from the same values.
 """
 
-import hashlib
-import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from copy import copy
@@ -21,6 +19,7 @@ from megarl.data.chat.conversations import decoded, messages_of
 from megarl.data.checks.answerable import CONTEXTS, Answerable
 from megarl.data.checks.multiple_choice import SOURCE_FORMAT
 from megarl.data.checks.options import OptionColumns, option_columns
+from megarl.data.column_uses import EpisodeColumns
 from megarl.data.columns import (
     LongFloat,
     Row,
@@ -33,6 +32,7 @@ from megarl.data.columns import (
     typed,
     value_of,
 )
+from megarl.data.copies import Compared, compared
 from megarl.data.images import RowImages, unread_column, with_value
 from megarl.data.loading import single_backslash
 from megarl.data.placeholders import LETTERED, fields_of, named_columns
@@ -82,12 +82,12 @@ class RowReader:
             if column and key not in self._overrides
         ]  # the config's columns of problem and answer, unless the run gets overrides for them
         self._wanted = lru_cache(maxsize=256)(self._find_wanted)
-        self._shows_rows = self._environment.may_score and self._environment.name != "calculator"
+        self._episodes = EpisodeColumns(self._data, reward or RewardConfig(), self._environment)
         self._checkers: dict[Layout, Answerable] = {}
         self._pictures = RowImages(self._keyed(problem_set.layouts[0])) if self._data.images else None
 
-    def read(self, where: str, row: Row, layout: Layout) -> tuple[Problem, Problem, dict[str, Any]]:
-        """Return the problem, the same with its completed prompt, and the columns to write. Raises UnusableRow."""
+    def read(self, where: str, row: Row, layout: Layout) -> tuple[Problem, dict[str, Any]]:
+        """Return the problem with its completed prompt, and the columns to write. Raises UnusableRow."""
         row, images = self._pictures.taken(where, row, self._rows.folder) if self._pictures else (row, ())
         problem = layout.problem_of(where, row)
         if command := lost_backslash(problem.answer):
@@ -102,31 +102,28 @@ class RowReader:
             column = self._pictures.column_of(where, row) or self._data.image_key or "images"
             if not (has(columns, column) and images == (value_of(columns, column),)):
                 columns = _with_column(columns, column, [*images])
-        return problem, completed, self._with_fields(_as_json(columns), problem)
+        return completed, self._with_fields(_as_json(columns), problem)
 
     def report(self) -> None:
         for checker in self._checkers.values():
             checker.report()
 
-    def passages(self, problem: Problem) -> list[str]:
-        """Return what the policy reads beside the user's messages and the options; of what is no text, a digest.
+    def compared(self, problem: Problem) -> Compared:
+        """Return what is compared of a completed problem.
 
-        Without a config, a template may yet add any of CONTEXTS. An environment of the user's may show any column.
+        Without a config, a template may yet add any of CONTEXTS, or its options. sft adds FURTHER_PARTS.
         """
-        names = {name: "" for name in self._templated if has(problem.row, name.removesuffix(LETTERED))}
-        if self._reward is None:
-            names |= {name: "" for name in problem.row if folded(name) in CONTEXTS}
-        names |= {name: "" for name in problem.row if folded(name) in FURTHER_PARTS and problem.row[name]}  # for sft
-        if not (names or problem.turns or problem.tools or problem.images or self._shows_rows):
-            return []
-        others = [turn for turn in problem.turns if turn["role"] != "user"]
-        texts = [*fields_of(names, problem.id, problem.row).values(), *(turn["content"] for turn in others)]
-        calls = [turn["tool_calls"] for turn in others if turn.get("tool_calls")]
-        for value in filter(None, (calls, problem.tools, problem.images, self._shows_rows and problem.row)):
-            texts.append(hashlib.sha256(json.dumps(value, sort_keys=True, default=str).encode()).hexdigest())
-        return [text for text in texts if text.strip() and text != problem.text]
+        parts = (*FURTHER_PARTS, *CONTEXTS) if self._reward is None else FURTHER_PARTS
+        names = [name for name in self._templated if has(problem.row, name.removesuffix(LETTERED))]
+        names += [name for name in problem.row if folded(name) in parts and problem.row[name]]
+        fields = fields_of(dict.fromkeys(names, ""), problem.id, problem.row)
+        system = "" if "system" in self._templated else fields.pop("system", "")
+        fields = {name: text for name, text in fields.items() if text != problem.text}
+        options = [] if problem.options else self._options(problem)
+        texts = compared(problem.replaced(fields=fields), self._episodes.of(problem), options, not options)
+        return texts._replace(system=texts.system or system)
 
-    def options(self, problem: Problem) -> list[str]:
+    def _options(self, problem: Problem) -> list[str]:
         """Return the options in a row's columns, sorted, since copies of a set may shuffle them."""
         data, row = self._data, problem.row
         columns = option_columns(tuple(row), (data.prompt_key, data.answer_key or ""))

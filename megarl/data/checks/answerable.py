@@ -14,7 +14,7 @@ from megarl.data.columns import folded
 from megarl.data.problems import Problem
 from megarl.plugins.loader import terms
 from megarl.rewards.code.cases import tests_of
-from megarl.rewards.code.signatures import STARTERS, check_answerable, imports_of, missing_code
+from megarl.rewards.code.signatures import STARTER, STARTERS, check_answerable, imports_of, missing_code
 from megarl.rewards.countdown import parse_reference
 from megarl.rewards.math.reference import fits_no_box
 from megarl.rewards.math.stored import structure_of
@@ -32,7 +32,6 @@ _PROMPT_PART = re.compile(  # for sft, where any prompt has a target to train on
 _SETTINGS = ("system", "tools")  # columns that the reader puts into a prompt, if it can
 FEW_LISTS, MANY_LISTS = 0.05, 100  # above this share of a source's rows, or this number, lists need data.list_answer
 _LIST_KEY = "data.list_answer"
-STARTER = "\n\nUse this starter code:\n```python\n{}\n```"
 
 
 class Answerable:

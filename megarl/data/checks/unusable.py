@@ -22,6 +22,10 @@ ERROR_VALUE = re.compile(
 TOTALS = re.compile(r"(?i)(?:(?:grand |sub-? ?)?totals?|sum|summe|gesamt(?:summe|ergebnis)?|average|合计|总计)\s*:?")
 
 
+class UnusableSource(UserError):
+    """Too many of a source's rows are unusable."""
+
+
 def check_cells(where: str, problem: Problem) -> None:
     """Raise UnusableRow for a spreadsheet's error value, and for its row of totals."""
     for what, text in (("ground truth", problem.answer), ("problem", problem.text)):
@@ -42,7 +46,7 @@ def report(rows: list[Unusable], kept: int, setting: str, fix: str, is_whole: bo
         advice = (
             f"; {len(rows)} of {total} rows of {setting} are unusable: {fix}, or drop them with megarl prepare-data"
         )
-        raise UserError(_message(first) + (advice if total > 1 else ""))
+        raise UnusableSource(_message(first) + (advice if total > 1 else ""))
     reasons = "; ".join(f"{count} like {_message(row)}" for row, count in examples)
     warn(
         CORRECTED,

@@ -22,16 +22,22 @@ class DataRows:
     def __init__(self, config: Config, loaded: Splits | None = None) -> None:
         self._config = config
         self._splits: dict[Split, Problems] = {**(loaded or {})}
-        self._places: dict[Split, dict[str, list[int]]] = {}  # by either id
+        self._by_id: dict[Split, dict[str, list[int]]] = {}
+        # The first row with a hash of either id and a text, and with that of these and a source: ids may repeat.
+        self._firsts: dict[Split, dict[int, int]] = {}
 
     def prompt_of(self, row: StoredSample) -> Prompt:
         """Return the sample's prompt, without tokens. Raises UserError if the data no longer has it."""
         split: Split = "eval" if row.kind == "eval" else "train"
-        if split not in self._places:
+        if split not in self._firsts:
             self._index(split)
-        places = self._places[split].get(row.row_id or row.prompt_id, [])
-        candidates = [self._splits[split][place] for place in places]
-        matching = [problem for problem in candidates if problem.text == row.prompt]
+        name, firsts = row.row_id or row.prompt_id, self._firsts[split]
+        keys = hash((name, row.prompt, row.set)), hash((name, row.prompt))
+        places = {*self._by_id[split].get(row.prompt_id, ()), *(firsts[key] for key in keys if key in firsts)}
+        candidates = (self._splits[split][place] for place in sorted(places))
+        matching = [
+            problem for problem in candidates if problem.text == row.prompt and name in (problem.id, problem.row_id)
+        ]
         if not matching:
             raise UserError(
                 f"data.{split} has no row {row.row_id or row.prompt_id} with the prompt of the stored responses; name "
@@ -42,10 +48,13 @@ class DataRows:
     def _index(self, split: Split) -> None:
         if split not in self._splits:
             self._splits |= load_tasks(self._config, "eval" if split == "eval" else "train")
-        places = self._places[split] = defaultdict(list)
+        by_id = self._by_id[split] = defaultdict(list)
+        firsts = self._firsts[split] = {}
         for place, problem in enumerate(self._splits.get(split, ())):
+            by_id[problem.id].append(place)
             for name in {problem.id, problem.row_id}:
-                places[name].append(place)
+                firsts.setdefault(hash((name, problem.text)), place)
+                firsts.setdefault(hash((name, problem.text, problem.source)), place)
 
 
 def best_responses(rows: Iterable[StoredSample], count: int) -> list[StoredSample]:

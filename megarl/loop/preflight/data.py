@@ -115,7 +115,8 @@ def _check_held_out(config: Config, problems: LoadedData) -> None:
     """Report the training problems that are copies of evaluation problems."""
     train, copies = problems["train"], problems.copies
     originals = {(copy.original_source, copy.original_id) for copy in copies}
-    overlap = f"{len(originals)} of the {len(problems['eval'])} evaluation problems"
+    overlap = f"{len(originals)} evaluation problems"
+    key = "data.validation" if copies[0].original_source == config.data.validation else "data.eval"
     example = f"such as {copies[0].original_id} as {copies[0].id}"
     if not config.data.decontaminate:
         words = f"{overlap} are also trained on, {example}; their results are not held-out (data.decontaminate=false)"
@@ -125,13 +126,13 @@ def _check_held_out(config: Config, problems: LoadedData) -> None:
     for source, rows in train.by_source().items():
         words = (
             f"{lost[source]} of the {len(rows)} training problems of {source} are copies of evaluation problems, "
-            f"{example}, and would be left out; name other problems in data.eval, split them with megarl prepare-data "
+            f"{example}, and would be left out; name other problems in {key}, split them with megarl prepare-data "
             "--eval-fraction, or train on the copies with data.decontaminate=false"
         )
         if lost[source] == len(rows):
             raise UserError(words)
         if lost[source] > max(FEW_SHARE * len(rows), 1):
-            harmful(Harmful.EVALUATION_OVERLAP, words, "data.eval")
+            harmful(Harmful.EVALUATION_OVERLAP, words, key)
     words = f"left {len(dropped)} of {len(train)} problems out of training, as copies of {overlap}, {example}"
     warn(CORRECTED, f"{words}; they are listed in run.dir/{UNUSABLE}", "data.decontaminate")
 
