@@ -63,6 +63,9 @@ class VerifiersConfig(Section):
     allow_host_network: Runtime[bool] = Field(
         False, description="allow containers from which the model's commands can reach the job's ports"
     )
+    host_variables: Changeable[list[str]] = Field(
+        [], description="environment variables of the host that a task's container may get, and so the policy may read"
+    )
     concurrency: Runtime[int] = Field(
         8, ge=1, description="concurrent episodes per worker, each with its own processes"
     )

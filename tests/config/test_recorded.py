@@ -82,6 +82,7 @@ OTHER_VALUES = {  # of the keys whose type suggests none: key=value, after the s
     "run.accept": "[no_updates]",
     "run.every_epoch": "[keep]",
     "run.prometheus_address": "127.0.0.1",
+    "environment.verifiers.host_variables": "[GREETING]",
     "schedule.skip_prompts": "[a]",
     "learner.micro_batch_tokens": "4096",
     "learner.megatron": "{cross_entropy_loss_fusion: true}",

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -192,6 +193,42 @@ def test_the_policy_continues_after_a_command_that_hangs_and_the_tests_output_is
     assert "timed out after 3 seconds" in results_of(response)[0]
     assert (response.score, response.episode["test_output"]) == (1, "checking\n2")
     site.assert_clean()
+
+
+def test_a_container_has_only_the_variables_that_the_config_names(site, monkeypatch):
+    for name in ("NAMED", "UNNAMED", "https_proxy", "APPTAINERENV_OF_THE_SITE"):
+        monkeypatch.setenv(name, f"value-of-{name}")
+    task = site.add_task("only") / "task.toml"
+    task.write_text(task.read_text() + '[environment.env]\nA = "${NAMED}"\nB = "${UNNAMED:-its default}"\n')
+    with pytest.raises(UserError, match=r"asks for the host's NAMED, .*host_variables=\[NAMED]"):
+        load_tasks(config_in(site.folder, site.environment(), train="verifiers"), "train")
+    command = "echo $A, $B; cat /proc/*/environ | tr '\\0' '\\n' | grep -o 'value-of-.*' | sort -u"
+    policy = in_turns(call("bash", {"command": command}), answer("Done."))
+    config = config_in(site.folder, site.environment(host_variables=["NAMED"]), train="verifiers")
+    (response,), _ = play(config, site.folder, policy)
+    assert "value-of-NAMED, its default" in (result := results_of(response)[0])
+    assert {*re.findall(r"value-of-(\w+)", result)} == {"NAMED"}
+
+
+COMPOSE = """#!/bin/sh
+case "$*" in
+*config*) echo '{"services": {"main": {}, "db": {"deploy": {"resources": {"limits": {"pids": 64}}}}}}';;
+*--wait) eval "cp \\${$(($# - 3))} $HOME/overlay.json"; exit 1;;
+esac
+"""
+
+
+def test_each_service_of_a_compose_task_gets_a_limit_on_processes(site, monkeypatch):
+    (docker := site.python.with_name("docker")).write_text(COMPOSE)
+    docker.chmod(0o755)
+    monkeypatch.setenv("PATH", str(docker.parent), prepend=":")
+    (site.add_task("only") / "environment/docker-compose.yaml").write_text("services: {db: {image: db}}")
+    environment = site.environment({"runtime": {"type": "docker"}})
+    environment["verifiers"]["env"]["trust_compose"] = True
+    play(config_in(site.folder, environment, train="verifiers"), site.folder, in_turns(answer("Done.")))
+    services = json.loads((site.folder / "overlay.json").read_text())["services"]
+    assert services["main"]["pids_limit"] == 4096 and services["main"]["ports"]
+    assert services["db"] == {"pids_limit": 64, "deploy": {"resources": {"limits": {"pids": 64}}}}
 
 
 def test_a_set_up_that_exceeds_its_limit_is_masked(site):

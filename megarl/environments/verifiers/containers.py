@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import socket
 import tempfile
@@ -11,10 +12,11 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from megarl.environments.verifiers.host_variables import passed_by_apptainer, podman_options
 from megarl.environments.verifiers.leftovers import guarded_folder, remove_instance_logs
 from megarl.environments.verifiers.loading import KEY, error_line, sections_of
 from megarl.plugins.loader import Unusable
-from megarl.runtime.libraries.patches import patch
+from megarl.runtime.libraries.patches import original, patch
 
 SLOTS = "MEGARL_CONTAINER_SLOTS"  # "NAME COUNT": the run's name for this machine's slots, and their default number
 MAX_PROCESSES = 4096  # and threads, in one container
@@ -48,16 +50,18 @@ class Containers:
     def __init__(self, runtimes: set[str], settings: dict[str, Any], start_seconds: float) -> None:
         from verifiers.v1.errors import SandboxError
         from verifiers.v1.runtimes import ApptainerRuntime, DockerRuntime, apptainer, docker
-        from verifiers.v1.runtimes.container import cli
+        from verifiers.v1.tasksets.harbor import compose
 
         name, default_count = os.environ[SLOTS].split()
         self._addresses = [f"\0{name}-{number}" for number in range(settings["containers"] or int(default_count))]
         self._queue, self.has_limits = asyncio.Lock(), settings["resource_limits"]
+        self._named = settings["host_variables"]
         folder = guarded_folder(runtimes)
         tempfile.tempdir = str(folder)  # of Apptainer's working directories
         os.environ["VF_RUN_ID"] = folder.name  # the label of Docker's and Podman's containers
         starts = {ApptainerRuntime: ApptainerRuntime.start, DockerRuntime: DockerRuntime.start}
         stop_instance = ApptainerRuntime.cleanup
+        command_in_instance = original(ApptainerRuntime, "ApptainerRuntime._exec")
 
         async def start(runtime: Any) -> None:
             is_apptainer, image = runtime.type == "apptainer", runtime.config.image
@@ -73,14 +77,9 @@ class Containers:
             except TimeoutError:
                 raise SandboxError(f"{image} didn't start within timeout.setup, {start_seconds:g} s") from None
 
-        async def cli_with_limit(*command: str, **options: Any) -> Any:
-            is_instance = command[1:3] == ("instance", "start")
-            is_container = command[1] == "run" and "--detach" in command
-            # Docker's daemon has the cgroups that a user may lack.
-            if (is_instance or is_container) and (self.has_limits or command[0] == "docker"):
-                place = 3 if is_instance else command.index("--detach")
-                command = (*command[:place], "--pids-limit", str(MAX_PROCESSES), *command[place:])
-            return await cli(*command, **options)
+        def exec_command(runtime: Any, *arguments: Any, **options: Any) -> list[str]:
+            unset = [f"--unset={name}" for name in passed_by_apptainer(self._named)]
+            return ["env", *unset, *command_in_instance(runtime, *arguments, **options)]
 
         def cleanup(runtime: Any) -> None:
             stop_instance(runtime)
@@ -89,8 +88,29 @@ class Containers:
         patch(ApptainerRuntime, "ApptainerRuntime.start", start)
         patch(DockerRuntime, "DockerRuntime.start", start)
         patch(ApptainerRuntime, "ApptainerRuntime.cleanup", cleanup)
-        patch(apptainer, "apptainer.cli", cli_with_limit)
-        patch(docker, "docker.cli", cli_with_limit)
+        patch(ApptainerRuntime, "ApptainerRuntime._exec", exec_command)
+        patch(apptainer, "apptainer.cli", self._apptainer)
+        patch(docker, "docker.cli", self._docker)
+        patch(compose, "compose.cli", _compose)
+
+    async def _apptainer(self, *command: str) -> Any:
+        from verifiers.v1.runtimes.container import cli
+
+        if command[1:3] == ("instance", "start") and self.has_limits:
+            command = (*command[:3], "--pids-limit", str(MAX_PROCESSES), *command[3:])
+        withheld = [] if command[1] == "pull" else passed_by_apptainer(self._named)
+        return await cli(*command, env={name: value for name, value in os.environ.items() if name not in withheld})
+
+    async def _docker(self, *command: str, **options: Any) -> Any:
+        from verifiers.v1.runtimes.container import cli
+
+        if command[1] == "run" and "--detach" in command:
+            is_docker, place = command[0] == "docker", command.index("--detach")
+            added = [] if is_docker else podman_options(self._named)
+            if self.has_limits or is_docker:  # whose daemon has the cgroups that a user may lack
+                added += ["--pids-limit", str(MAX_PROCESSES)]
+            command = (*command[:place], *added, *command[place:])
+        return await cli(*command, **options)
 
     @asynccontextmanager
     async def slot(self) -> AsyncIterator[None]:
@@ -108,6 +128,32 @@ class Containers:
                 holder.bind(address)
                 return True
         return False
+
+
+async def _compose(*command: str, **options: Any) -> Any:
+    """Run a command of Compose. Before `up`, limit each service's processes in the last of the project's files."""
+    from verifiers.v1.runtimes.container import cli
+
+    if command[-3:] == ("up", "--detach", "--wait"):
+        described = await cli(*command[:-3], "config", "--format", "json", **options)
+        if described.exit_code:
+            return described
+        overlay = Path(command[-4])
+        values = json.loads(overlay.read_text())
+        for name, service in json.loads(described.stdout)["services"].items():
+            values["services"].setdefault(name, {}).update(_process_limit(service))
+        overlay.write_text(json.dumps(values))
+    return await cli(*command, **options)
+
+
+def _process_limit(service: dict[str, Any]) -> dict[str, Any]:
+    """Return the keys that limit a service's processes. Compose refuses one whose two keys for that differ."""
+    limits = service.get("deploy", {}).get("resources", {}).get("limits")
+    own = (service.get("pids_limit", 0), (limits or {}).get("pids", 0))
+    most = min([MAX_PROCESSES, *(count for count in own if count > 0)])
+    if limits is None:
+        return {"pids_limit": most}
+    return {"pids_limit": most, "deploy": {"resources": {"limits": {"pids": most}}}}
 
 
 async def trouble_of(containers: Containers, config: Any, harness: Any, task: Any) -> str | None:

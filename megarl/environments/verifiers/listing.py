@@ -13,7 +13,8 @@ import sys
 from typing import IO, Any
 
 from megarl.environments.verifiers.adapter import Adapter
-from megarl.environments.verifiers.loading import load, reason
+from megarl.environments.verifiers.host_variables import check_task
+from megarl.environments.verifiers.loading import has_harbor_tasks, load, reason
 from megarl.plugins.loader import Unusable
 from megarl.types import UserError
 
@@ -22,7 +23,10 @@ def write_tasks(file: IO[str], settings: dict[str, Any], start: int, stop: int |
     taskset = load(settings).taskset
     if stop is None and not taskset.bounded:
         raise Unusable(f"{settings['taskset']} is an unbounded task set; set a limit, as in verifiers(stop=10000)")
+    is_harbor = has_harbor_tasks(settings["taskset"])
     for task in itertools.islice(taskset, start, stop):
+        if is_harbor:
+            check_task(task, settings["host_variables"])
         row = {"text": task.data.prompt_text, "data": task.data.model_dump(mode="json")}
         file.write(json.dumps(row) + "\n")
 

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+from megarl.environments.verifiers.host_variables import limit_templates
 from megarl.plugins.loader import Unusable
 from megarl.runtime.libraries.patches import patch
 from megarl.runtime.libraries.supported import check_libraries
@@ -32,6 +33,7 @@ NO_KEY = "MEGARL_NO_KEY"  # the variable with the endpoint's API key; verifiers'
 def load(settings: dict[str, Any]) -> Any:
     """Return the `Env` of the section environment.verifiers. Raises Unusable."""
     _prepare(settings["taskset"])
+    limit_templates(settings["host_variables"])
     from verifiers.v1.utils.loaders import load_environment
 
     try:

@@ -428,6 +428,7 @@ TARGETS = {
     # verifiers.
     "ApptainerRuntime.start": verifiers("v1.runtimes.apptainer", "self", (("", "self._instance = "),)),
     "ApptainerRuntime.cleanup": verifiers("v1.runtimes.apptainer", "self"),
+    "ApptainerRuntime._exec": verifiers("v1.runtimes.apptainer", "self, env, *, stdin"),
     "apptainer.cli": verifiers(
         "v1.runtimes.apptainer", uses=(("ApptainerRuntime.start", "cli('apptainer', 'instance', 'start',"),)
     ),
@@ -440,6 +441,22 @@ TARGETS = {
         uses=(("", "CHAT_PROGRAM_SOURCE"), ("v1.harnesses.utils.core:run_bash", "timeout=3600")),
     ),
     "dataset_dir": verifiers("v1.tasksets.harbor.taskset", "config", (("HarborTaskset.load", "dataset_dir("),)),
+    "resolve_env": verifiers(
+        "v1.tasksets.harbor.taskset",
+        "values",
+        (
+            ("HarborTask.runtime_env", "resolve_env(self.data.env)"),
+            ("HarborTask", "resolve_env(self.data.verifier_env)"),
+        ),
+    ),
+    "compose.cli": verifiers(
+        "v1.tasksets.harbor.compose",
+        uses=(
+            ("compose_services", "cli(*argv, env=compose_env)"),
+            ("compose_services", "compose_argv += ['-f', f'{root}/overlay.json']"),
+            ("compose_services", "compose('up', '--detach', '--wait')"),
+        ),
+    ),
     "HarborTask.run_verifier": verifiers(
         "v1.tasksets.harbor.taskset",
         "self, runtime, trace",
