@@ -5,12 +5,13 @@ their node's vLLM workers, which the leader commands. If any of them dies, the e
 """
 
 import asyncio
+import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from megarl.rollout.engines.engine import Engine, EngineLauncher
+from megarl.rollout.engines.engine import Engine, SingleNodeLauncher
 from megarl.rollout.engines.messages import FindPort, Start
 from megarl.workers.failures import WorkerDied
 
@@ -59,7 +60,7 @@ class MultiNodeEngine:
 class MultiNodeLauncher:
     """Starts engines that span several nodes."""
 
-    launchers: Sequence[EngineLauncher]
+    launchers: Sequence[SingleNodeLauncher]
     addresses: Callable[[], list[str]]  # at which they reach each other; known once their agents have connected
 
     @property
@@ -68,10 +69,11 @@ class MultiNodeLauncher:
 
     async def start(self, index: int, life: int, log_path: Path) -> MultiNodeEngine:
         parts: list[Engine] = []
+        secret = secrets.token_hex(32)
         try:
             for rank, launcher in enumerate(self.launchers):
                 path = log_path.with_suffix(f".node_{rank}.log") if rank else log_path
-                parts.append(await launcher.start(index, life, path))
+                parts.append(await launcher.start(index, life, path, secret))
             parts[0].send(FindPort())
             return MultiNodeEngine(parts, self.addresses(), await parts[0].receive())
         except BaseException:

@@ -26,10 +26,11 @@ class Nodes:
         numbers = itertools.count(count)  # of workers' connections; that of an agent has its node's number
         self.others = [RemoteNode(self._listener, node, numbers) for node in range(int(here), count)]
         nodes: list[Node] = [*([HERE] if here else []), *self.others]
-        self.places: list[EngineLauncher] = [SingleNodeLauncher(config, count, node) for node in nodes]
+        launchers = [SingleNodeLauncher(config, count, node) for node in nodes]
+        self.places: list[EngineLauncher] = [*launchers]
         if each > 1:
             spans = [slice(first, first + each) for first in range(0, count, each)]
-            self.places = [MultiNodeLauncher(self.places[span], partial(self._addresses, span)) for span in spans]
+            self.places = [MultiNodeLauncher(launchers[span], partial(self._addresses, span)) for span in spans]
         self._here = here
 
     @property

@@ -31,6 +31,7 @@ from megarl.rollout.engines.messages import (
 )
 from megarl.rollout.engines.vllm_engine import Engine, describe_error
 from megarl.rollout.engines.vllm_process import run_follower, use_node_address
+from megarl.rollout.engines.vllm_sealing import seal_engine
 from megarl.rollout.weight_sync.transfer import WeightTransferError
 from megarl.runtime.libraries.supported import ENGINES, check_libraries
 from megarl.runtime.memory import SPARE_BYTES, give_back
@@ -112,6 +113,7 @@ class Worker:
             refuse_dual_stream()
         if start.address:
             use_node_address(start.address)
+            seal_engine()
         if start.options.get("node_rank"):
             run_follower(start.options)
         self._engine = Engine(start.options, start.ends, start.manifest)

@@ -15,6 +15,7 @@ from megarl.rollout.engines.latent_attention import correct_latent_attention
 from megarl.rollout.engines.speculation import DrafterBackup, with_head
 from megarl.rollout.engines.vllm_decode_context import always_read_cache
 from megarl.rollout.engines.vllm_releases import find_graphs_for_all_drafts
+from megarl.rollout.engines.vllm_sealing import seal_engine
 from megarl.rollout.weight_sync.receiver import Assignment, Receiver
 from megarl.rollout.weight_sync.transfer import Place, Receipt, SyncFailure, WeightTransferError, WorkerLayout
 from megarl.rollout.weight_sync.verify import WeightVerifier
@@ -28,7 +29,8 @@ if engine := multiprocessing.parent_process():  # one of several: else it would 
     if not engine.is_alive():
         os._exit(1)
 
-# vLLM imports this module before it builds the model.
+# vLLM imports this module before it builds the model, or connects the workers.
+seal_engine()
 torch.nn.modules.module.register_module_module_registration_hook(correct_latent_attention)
 torch.nn.modules.module.register_module_module_registration_hook(always_read_cache)
 prepare_vllm()

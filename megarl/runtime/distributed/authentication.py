@@ -93,6 +93,11 @@ def authenticate_ranks(group: dist.ProcessGroup, run_folder: Path | None) -> Non
                 f"rank {rank} on {here}: {'run.dir' if run_folder else folder.absolute()} differs from that on "
                 f"{first}; put it on a file system that all nodes share"
             )
+    seal_objects(secret)
+
+
+def seal_objects(secret: bytes) -> None:
+    """Encrypt this process's object collectives with a secret that its peers have too."""
     patch(dist.distributed_c10d, "_pickler", partial(SealingPickler, secret))
     patch(dist.distributed_c10d, "_unpickler", partial(CheckingUnpickler, secret))
 

@@ -420,6 +420,25 @@ TARGETS = {
     "BaseMultiModalProcessor._get_mm_fields_config": vllm(
         "multimodal.processing.processor", "self, hf_inputs, hf_processor_mm_kwargs"
     ),
+    # vLLM: engines on several nodes.
+    "shm_broadcast.Context": vllm(
+        "distributed.device_communicators.shm_broadcast",
+        uses=(
+            ("MessageQueue.__init__", "context = Context()"),
+            ("MessageQueue.__init__", "self.remote_socket = context.socket(XPUB)"),
+            ("MessageQueue.__init__", "self.remote_socket.bind(f'tcp://"),
+            ("MessageQueue.create_from_handle", "context = Context()"),
+            ("MessageQueue.create_from_handle", "self.remote_socket = context.socket(SUB)"),
+        ),
+    ),
+    "MessageQueue.create_from_process_group": vllm(
+        "distributed.device_communicators.shm_broadcast",
+        uses=(
+            ("MessageQueue.create_from_process_group", "dist.broadcast_object_list("),
+            ("MessageQueue.create_from_process_group_single_reader", "dist.gather_object("),
+        ),
+    ),
+    "GroupCoordinator.recv_object": vllm("distributed.parallel_state", "self, src"),
     # vLLM: parsers.
     "IncrementalLexer.feed": vllm(
         "parser.engine.incremental_lexer", "self, text, token_texts, token_count", absent_in=">=0.33"
