@@ -1,44 +1,33 @@
 """TensorBoard, Prometheus, W&B and MLflow, each fed by a thread of its own: none can stop a run or hold it up."""
 
-import itertools
-import json
-import os
 import queue
-import shlex
-import subprocess
 import textwrap
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import wait
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
 from pathlib import Path
-from secrets import token_hex
-from typing import Any, NamedTuple
+from typing import Any
 
 from megarl.config import Config
 from megarl.data.prompts import stable_hash
+from megarl.monitoring.catching_up import Alert, CatchingUp, Connection, Responses, Sent
 from megarl.monitoring.mlflow_run import MlflowRun, import_mlflow
-from megarl.monitoring.wandb_run import NOT_UPLOADED, UPLOAD_SECONDS
+from megarl.monitoring.tracker_ids import tracker_ids
+from megarl.monitoring.wandb_feed import Wandb
+from megarl.monitoring.wandb_run import UPLOAD_SECONDS
+from megarl.run.metrics_file import read_metrics
 from megarl.run.resume import keys_of
 from megarl.runtime.messages.error_text import first_line
-from megarl.runtime.messages.log import ADVICE, CORRECTED, alarm, is_alarm, lasting_alarm
-from megarl.runtime.messages.secrets import public
-from megarl.runtime.processes import describe_exit, kill_tree, python_command, python_path
+from megarl.runtime.messages.log import ADVICE, Message, alarm, is_alarm, lasting_alarm
+from megarl.runtime.messages.secrets import public, without_known_keys
 from megarl.runtime.threads import in_thread
 from megarl.samples.table import StoredSample
 from megarl.types import Metrics
 
 SHOWN_COLUMNS = ("set", "row_id", "prompt", "response", "answer", "status", "reward")
-
-
-class Responses(NamedTuple):
-    """One response to each of a few held-out problems."""
-
-    step: int
-    columns: dict[str, list[Any]]
-
-
 Event = Metrics | Responses | str | int  # a step's metrics with its number; a message of the log; last, the exit code
+Feed = Callable[[Iterator[Event]], None]
 CLOSE_SECONDS = UPLOAD_SECONDS + 10  # for all trackers together, and once more for W&B's offline copy
 
 
@@ -48,24 +37,32 @@ class Trackers:
     def __init__(self, config: Config, start: int, say: Callable[[str], object]) -> None:
         from torch.utils.tensorboard import SummaryWriter  # not on a thread, where imports can deadlock
 
-        self._run, self._say = config.run, say
+        self._run, self._say, self._start = config.run, say, start
         run = config.run
         board = partial(SummaryWriter, str(Path(run.dir, "tensorboard").absolute()), purge_step=start + 1)
-        feeds: dict[str, Callable[[Iterator[Event]], None]] = {"TensorBoard": partial(_feed_tensorboard, board)}
+        feeds: dict[str, Feed] = {"TensorBoard": partial(_feed_tensorboard, board)}
         if run.prometheus_port:
             from megarl.monitoring.prometheus import Exporter
 
             feeds["Prometheus"] = partial(
                 _feed_exporter, partial(Exporter, run.prometheus_port, run.prometheus_address)
             )
-        self._wandb = WandbFeed(config, say) if run.wandb_project else None
+        self._wandb = Wandb(config, tracker_ids(run).wandb, say) if run.wandb_project else None
         if self._wandb:
-            feeds["W&B"] = self._wandb.feed
+            feeds["W&B"] = self._remote_feed("W&B", self._wandb.connect, self._wandb.connect_offline)
         if run.mlflow_experiment:
             import_mlflow()  # likewise
-            feeds["MLflow"] = partial(_feed_mlflow, config)
+            settings = {key: public(value, key) for key, value in keys_of(config).items()}
+            names = run.mlflow_experiment, Path(run.dir).resolve().name, tracker_ids(run).mlflow
+            feeds["MLflow"] = self._remote_feed("MLflow", partial(MlflowRun, *names, settings))
         self._queues = {name: queue.SimpleQueue[Event | None]() for name in feeds}
         self._feeding = {name: in_thread(partial(self._feed, name, feed), name) for name, feed in feeds.items()}
+
+    def _remote_feed(
+        self, name: str, connect: Callable[[], Connection], last_resort: Callable[[], Connection] | None = None
+    ) -> Feed:
+        feed = CatchingUp(name, connect, read_metrics(Path(self._run.dir)), self._say).feed
+        return lambda events: feed(_without_private_text(events, self._start, self._run.upload_samples), last_resort)
 
     def put(self, event: Event | None) -> None:
         for events in self._queues.copy().values():
@@ -74,11 +71,8 @@ class Trackers:
     def show(self, step: int, rows: list[StoredSample]) -> None:
         """Pass on the first response to run.log_samples problems of an evaluation, which are the same every time."""
         firsts = sorted((row for row in rows if row.sample == 0), key=lambda row: stable_hash(row.set, row.prompt_id))
-        shown = firsts[: self._run.log_samples]
-        responses = Responses(step, {name: [getattr(row, name) for row in shown] for name in SHOWN_COLUMNS})
-        for name, events in self._queues.copy().items():
-            if shown and (name == "TensorBoard" or self._run.upload_samples):
-                events.put(responses)
+        if shown := firsts[: self._run.log_samples]:
+            self.put(Responses(step, {name: [getattr(row, name) for row in shown] for name in SHOWN_COLUMNS}))
 
     def close(self, failed: bool) -> None:
         self.put(int(failed))
@@ -91,10 +85,14 @@ class Trackers:
         for name, feeding in self._feeding.items():
             if not feeding.done():
                 self._say(
-                    alarm(ADVICE, f"{name} didn't finish in time, and may lack steps; metrics.jsonl has all steps")
+                    alarm(
+                        ADVICE,
+                        f"{name} didn't finish in time, and may lack steps; metrics.jsonl has all steps",
+                        name="tracker_behind",
+                    )
                 )
 
-    def _feed(self, name: str, feed: Callable[[Iterator[Event]], None]) -> None:
+    def _feed(self, name: str, feed: Feed) -> None:
         try:
             feed(iter(self._queues[name].get, None))
         except Exception as error:  # of a library, the disk or the network
@@ -103,6 +101,7 @@ class Trackers:
                 lasting_alarm(
                     ADVICE,
                     f"{name} has failed, and gets no more steps ({first_line(error)}); metrics.jsonl has all steps",
+                    name="tracker_failed",
                 )
             )
 
@@ -133,24 +132,20 @@ def _feed_exporter(open_exporter: Callable[[], Any], events: Iterator[Event]) ->
                 exporter.alarms.inc()
 
 
-def _feed_mlflow(config: Config, events: Iterator[Event]) -> None:
-    folder = Path(config.run.dir).resolve()
-    settings = {key: public(value, key) for key, value in keys_of(config).items()}
-    run = MlflowRun(str(config.run.mlflow_experiment), folder.name, _identity(folder / "mlflow_id"), settings)
-    for step, event in _with_steps(events):
+def _without_private_text(events: Iterator[Event], step: int, uploads_samples: bool) -> Iterator[Sent | int]:
+    """Yield what may leave this machine: numbers, the names of metrics and alarms, and responses only on request."""
+    for event in events:
         if isinstance(event, dict):
-            run.log(step, event)
-        elif isinstance(event, str):
-            run.log_alarm(step, event)
-        elif isinstance(event, Responses):
-            run.log_samples(step, event.columns)
-        else:
-            run.finish(has_failed=bool(event))
+            step = int(event["step"])
+        if isinstance(event, Message) and event.is_alarm:
+            yield Alert(step, event.summary)
+        elif isinstance(event, dict | int) or isinstance(event, Responses) and uploads_samples:
+            yield event
 
 
 def _as_code(text: str) -> str:
     """Return Markdown that shows the text literally, since it may be a response or quote one."""
-    lines = text.encode(errors="replace").decode().splitlines()
+    lines = without_known_keys(text).encode(errors="replace").decode().splitlines()
     return textwrap.indent("\n".join(textwrap.fill(line, 100) for line in lines), "    ")
 
 
@@ -165,80 +160,3 @@ def _with_steps(events: Iterator[Event]) -> Iterator[tuple[int, Event]]:
             yield event.step, event
         elif not isinstance(event, str) or is_alarm(event):
             yield step, event
-
-
-def _identity(token: Path) -> str:
-    """Return a run's id at a tracker, by which a resumed run goes on there too, but not a copy of its folder."""
-    if not token.is_file():
-        token.write_text(token_hex(8))
-    return f"{stable_hash(token.read_text(), str(token.parent)):x}"
-
-
-def _for_wandb(event: Event) -> Any:
-    """Return an event as wandb_run.py reads it."""
-    if isinstance(event, Responses):
-        return ["responses", event]
-    if isinstance(event, str):
-        kind = "alarm" if is_alarm(event) else "line"
-        return [kind, event]
-    return event
-
-
-class WandbFeed:
-    """Feeds the process of wandb_run.py. If that fails, another one logs everything again, offline."""
-
-    def __init__(self, config: Config, say: Callable[[str], object]) -> None:
-        self._config, self._folder, self._say = config, Path(config.run.dir).resolve(), say
-        self._process: subprocess.Popen[bytes] | None = None
-        self._is_fallback = False
-        self._reason = ""  # why the process was killed
-
-    def feed(self, events: Iterator[Event]) -> None:
-        first, again = itertools.tee(events)
-        if reason := self._run(first, {"resume": "allow"}):
-            self._is_fallback = True
-            self._say(
-                alarm(
-                    CORRECTED, f"W&B is unavailable ({reason}); logging offline. To upload: {self._sync('offline-*')}"
-                )
-            )
-            if reason := self._run(again, {"mode": "offline"}):
-                raise RuntimeError(reason)
-
-    def give_up(self, online_only: bool) -> None:
-        if self._process and not (online_only and self._is_fallback):
-            self._reason = f"no answer within {CLOSE_SECONDS:.0f} s of the run's end"
-            kill_tree(self._process, 1.0)
-
-    def _run(self, events: Iterable[Event], arguments: dict[str, Any]) -> str:
-        """Return why the process has failed, or nothing."""
-        first = self._arguments() | arguments
-        variables = {name: value for name, value in os.environ.items() if name != "WANDB_SERVICE"} | python_path()
-        command, pipe = python_command("megarl.monitoring.wandb_run"), subprocess.PIPE
-        (self._folder / "logs").mkdir(exist_ok=True)
-        with (self._folder / "logs/wandb.log").open("ab") as errors:
-            self._process = process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=errors, env=variables)
-        assert process.stdin and process.stdout
-        with suppress(BrokenPipeError), process.stdin:
-            for message in itertools.chain([first], events):
-                process.stdin.write(json.dumps(_for_wandb(message)).encode() + b"\n")
-                process.stdin.flush()
-        with process.stdout:
-            said, code = process.stdout.read().decode(errors="replace"), process.wait()
-        if code == NOT_UPLOADED:
-            sync = f"{self._sync(shlex.quote(said))} --no-skip-online"
-            self._say(alarm(ADVICE, f"W&B's upload is incomplete. To finish it: {sync}"))
-        return "" if code in (0, NOT_UPLOADED) else said or self._reason or f"its process {describe_exit(code)}"
-
-    def _arguments(self) -> dict[str, Any]:
-        """Of wandb.init."""
-        return {
-            "project": self._config.run.wandb_project,
-            "name": Path(self._config.run.dir).name,
-            "id": _identity(self._folder / "wandb_id"),
-            "dir": str(self._folder),
-            "config": public(self._config.model_dump(mode="json")),
-        }
-
-    def _sync(self, runs: str) -> str:
-        return f"wandb sync {shlex.quote(str(self._folder))}/wandb/{runs}"

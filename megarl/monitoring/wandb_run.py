@@ -1,8 +1,9 @@
 """The process that logs a run to Weights & Biases; the only file that imports wandb.
 
 wandb can block in any call and at exit, and uploads its process's command line, where an override may hold a key. So
-it runs here. Standard input has a line of JSON with the arguments of wandb.init, then one for each event (trackers.py).
-Standard output gets only the reason of a failure; standard error is logs/wandb.log.
+it runs here. Standard input has a line of JSON with the arguments of wandb.init, then one for each event
+(wandb_feed.py). Standard output gets a line with the last step that W&B has, and at the end the reason of a failure.
+Standard error is logs/wandb.log.
 """
 
 import json
@@ -43,7 +44,7 @@ def _place(project: str) -> dict[str, Any]:
     return {"entity": team, "project": name} if team and name else {"project": project}
 
 
-def _log() -> tuple[int, str]:
+def _log(parent: int) -> tuple[int, str]:
     import wandb
 
     events, exit_code = map(json.loads, sys.stdin), 1
@@ -52,26 +53,32 @@ def _log() -> tuple[int, str]:
     run = wandb.init(**arguments | _place(arguments["project"]), settings=settings)
     run.define_metric("*", step_metric="step")  # its own count of steps can't go back to a checkpoint
     folder = Path(run.dir).parent.name
+    os.write(parent, f"{json.dumps(_last_step(run))}\n".encode())
     for event in events:
-        if isinstance(event, dict):
-            run.log(event)
-        elif isinstance(event, list) and event[0] == "responses":
-            step, columns = event[1]
-            rows = [*map(list, zip(*columns.values(), strict=True))]
-            run.log({"step": step, "responses": wandb.Table([*columns], rows)})
-        elif isinstance(event, list):
-            kind, line = event
-            text = line.encode(errors="replace").decode()
-            print(text)  # wandb captures it
-            if kind == "alarm":
-                run.alert(text[:60], text[:4000], "WARN")
-        else:
-            exit_code = event
+        match event:
+            case dict():
+                run.log(event)
+            case ["Responses", step, columns]:
+                rows = [*map(list, zip(*columns.values(), strict=True))]
+                run.log({"step": step, "responses": wandb.Table([*columns], rows)})
+            case ["Alert", step, summary]:
+                text = f"step {step}: {summary}; see logs/megarl.log in the run's folder"
+                print(text)  # wandb captures it
+                run.alert(summary[:60], text, "WARN")
+            case _:
+                exit_code = event
     try:
         run.finish(exit_code)
     except TimeoutError:
         return NOT_UPLOADED, folder
     return 0, ""
+
+
+def _last_step(run: Any) -> int | None:
+    """Offline, the records of earlier attempts are on disk, or were uploaded from there."""
+    if run.offline or run.disabled:
+        return None
+    return int(run.summary.get("step", -1)) if run.resumed else -1
 
 
 def main() -> None:
@@ -80,7 +87,7 @@ def main() -> None:
     parent = os.dup(1)
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
     try:
-        status, words = _log()
+        status, words = _log(parent)
     except Exception as error:  # wandb raises those of its socket and its files too
         status, words = 1, first_line(error)[:200]
     os.write(parent, words.encode(errors="replace"))

@@ -17,7 +17,7 @@ from waiting import wait_until
 from megarl.config import parse_config
 from megarl.loop.preflight.services import check_trackers
 from megarl.monitoring.logger import RunLog
-from megarl.monitoring.mlflow_run import import_mlflow
+from megarl.monitoring.mlflow_run import MlflowRun, import_mlflow
 from megarl.runtime.processes import kill_tree
 from megarl.types import UserError
 
@@ -84,8 +84,31 @@ def test_the_server_has_the_steps_of_a_resumed_run_and_responses_only_on_request
     kill_tree(server, 5.0)
     monkeypatch.setenv("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "0")
     logged(config_of(tmp_path / "run"), 3)
-    assert "MLflow has failed" in capsys.readouterr().out
+    assert "MLflow lacks steps" in capsys.readouterr().out
     assert len((tmp_path / "run/metrics.jsonl").read_text().splitlines()) == 3
+
+
+def test_it_catches_up_after_outages_and_takes_any_number_of_tables(server, tmp_path, monkeypatch):
+    uri, config = os.environ["MLFLOW_TRACKING_URI"], config_of(tmp_path / "run", upload_samples=True)
+    monkeypatch.setenv("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "0")
+    monkeypatch.setattr("megarl.monitoring.trackers.CLOSE_SECONDS", 300)
+    with monkeypatch.context() as outage, socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        outage.setenv("MLFLOW_TRACKING_URI", f"http://127.0.0.1:{closed.getsockname()[1]}")
+        logged(config, 1)
+    with RunLog(config, leads=True, start=1) as log:
+        for step in range(2, 152):
+            log._trackers.show(step, [stored("p1", "private", 0, "correct")])
+            log.step(step, {"eval/avg@8": step / 4})
+    client = import_mlflow().MlflowClient(uri)
+    (run,) = client.search_runs([client.get_experiment_by_name("sums").experiment_id])
+    assert [entry.step for entry in client.get_metric_history(run.info.run_id, "eval/avg_at_8")] == [*range(1, 152)]
+    assert len(client.list_artifacts(run.info.run_id, "responses")) == 150
+    assert json.loads(run.data.tags["mlflow.loggedArtifacts"])[-1]["path"] == "responses/step_000151.json"
+
+    known = iter([None, client.get_experiment_by_name("sums")])  # as if another run had just created it
+    monkeypatch.setattr(type(client), "get_experiment_by_name", lambda *_: next(known))
+    assert MlflowRun("sums", "other", "1a2b", {"run.steps": 1}).last_step == -1
 
 
 def test_megarl_turns_the_telemetry_off_before_the_import(analysis):  # noqa: F811

@@ -104,7 +104,7 @@ def wandb(monkeypatch, tmp_path):
 @pytest.fixture
 def online(wandb, monkeypatch):
     """W&B's server, as far as a run needs it: what it was sent, and whether it is down."""
-    state = SimpleNamespace(is_down=False, sent=b"")
+    state = SimpleNamespace(is_down=False, sent=b"", bucket=None)
 
     def respond(request):
         if state.is_down:
@@ -119,7 +119,7 @@ def online(wandb, monkeypatch):
             "project": project,
         }
         viewer = {"id": "u", "entity": "team", "username": "me", "flags": "{}", "teams": {"edges": []}}
-        data = {"viewer": viewer, "model": project | {"bucket": None}, "serverInfo": {"features": []}}
+        data = {"viewer": viewer, "model": project | {"bucket": state.bucket}, "serverInfo": {"features": []}}
         data |= {"upsertBucket": {"bucket": run, "inserted": True}, "createRunFiles": {"runID": "b", "files": []}}
         return 200, {"data": data}
 
@@ -170,7 +170,7 @@ def test_an_alarm_is_an_alert_of_wandb(wandb, tmp_path):
     with RunLog(config_of(tmp_path, wandb_project="tests"), leads=True) as log:
         log.step(1, {"response/truncated": 0.9, "samples/generated": 512})
     (alert,) = [record.alert for record in offline_records(tmp_path) if record.HasField("alert")]
-    assert alert.title.startswith("alarm: 90% of the responses are truncated") and "rollout.max_" in alert.text
+    assert alert.title == "response/truncated value=0.9" and alert.text.startswith("step 1: response/truncated")
 
 
 @pytest.mark.processes
@@ -213,6 +213,20 @@ def test_a_run_outlasts_wandb_and_the_command_of_its_alarm_uploads_all_steps(onl
     online.is_down, online.sent = False, b""
     subprocess.run(f"{sys.executable} -m {command}", shell=True, check=True, timeout=120, stdin=subprocess.DEVNULL)
     assert b"0.25" in online.sent and b"0.75" in online.sent
+
+
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.parametrize("has_first_step", [False, True])
+def test_a_resume_sends_the_steps_that_wandb_lacks(online, tmp_path, has_first_step):
+    logged(config_of(tmp_path))
+    row = json.dumps({"step": 1, "_step": 0})
+    begun = {"id": "b", "name": "run", "config": "{}", "summaryMetrics": row, "historyTail": json.dumps([row])}
+    begun |= {"eventsTail": "[]", "historyLineCount": 1, "eventsLineCount": 0, "logLineCount": 0}
+    online.bucket = begun | {"wandbConfig": '{"t": 1}'} if has_first_step else None
+    with RunLog(config_of(tmp_path, wandb_project="tests"), leads=True, start=2):
+        pass
+    assert b"0.75" in online.sent and (b"0.25" in online.sent) != has_first_step
 
 
 @pytest.mark.processes

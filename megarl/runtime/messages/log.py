@@ -44,11 +44,14 @@ class Message(str):
     severity: Severity
     is_alarm: bool  # trackers send an alert for it
     is_lasting: bool  # the run goes on without what has failed
+    summary: str  # an alarm's name and counts, which unlike its text may leave this machine
 
 
-def _message(text: str, severity: Severity, is_alarm: bool = False, is_lasting: bool = False) -> Message:
+def _message(
+    text: str, severity: Severity, is_alarm: bool = False, is_lasting: bool = False, summary: str = ""
+) -> Message:
     message = Message(text)
-    message.severity, message.is_alarm, message.is_lasting = severity, is_alarm, is_lasting
+    message.severity, message.is_alarm, message.is_lasting, message.summary = severity, is_alarm, is_lasting, summary
     return message
 
 
@@ -56,12 +59,14 @@ def warning(severity: Severity, text: str) -> Message:
     return _message(f"warning: {text}", severity)
 
 
-def alarm(severity: Severity, text: str, label: str = "alarm") -> Message:
-    return _message(f"{label}: {text}", severity, is_alarm=True)
+def alarm(severity: Severity, text: str, label: str = "alarm", *, name: str = "other", **counts: float) -> Message:
+    """W&B and MLflow get only the `name`, which is a constant or a metric's, and the `counts`."""
+    summary = " ".join([name, *(f"{what}={count:g}" for what, count in counts.items())])
+    return _message(f"{label}: {text}", severity, is_alarm=True, summary=summary)
 
 
-def lasting_alarm(severity: Severity, text: str) -> Message:
-    return _message(f"alarm: {text}", severity, is_alarm=True, is_lasting=True)
+def lasting_alarm(severity: Severity, text: str, *, name: str = "other") -> Message:
+    return _message(f"alarm: {text}", severity, is_alarm=True, is_lasting=True, summary=name)
 
 
 def fatal(text: str) -> Message:
@@ -70,7 +75,9 @@ def fatal(text: str) -> Message:
 
 def reworded(line: str, text: str) -> str:
     """Return the text with the severity of the line, if that has one."""
-    return _message(text, line.severity, line.is_alarm, line.is_lasting) if isinstance(line, Message) else text
+    if not isinstance(line, Message):
+        return text
+    return _message(text, line.severity, line.is_alarm, line.is_lasting, line.summary)
 
 
 class _Handler(logging.Handler):

@@ -7,7 +7,7 @@
 5  releases 7fd5525d to 970f1acd
 6  release eabfa9ae: inputs.json states its format and releases, and has fingerprints of the data's source files; an
    evaluation stores its samples as a run does, one on each line, and a sample without a score has a null reward
-7  config.yaml has the provenance of its settings; a mirror has an index of its records
+7  config.yaml has the provenance of its settings; a mirror has an index of its records; tracker_ids.json
 
 The `migrate_` functions change no file, so reports, exports and conversions only read. A folder that is continued by
 another release gets `upgrade_run` or `upgrade_evaluation` once, under its lock. It keeps its state and its settings,
@@ -131,6 +131,14 @@ def migrate_mirrored_config(file: Path, url: str) -> None:
     repaired = re.sub(r"(?m)^  mirror: .*\*\*\*.*$", lambda _: f"  mirror: {json.dumps(url)}", text)
     if repaired != text:
         file.write_text(repaired, encoding="utf-8")
+
+
+def earlier_tracker_id(folder: Path, tracker: str) -> str | None:
+    """Return the id at wandb or mlflow that a run had before format 7: a hash of a token and of its folder's path."""
+    if not (token := folder / f"{tracker}_id").is_file():
+        return None
+    digest = hashlib.blake2b(json.dumps([token.read_text(), str(folder)]).encode(), digest_size=8).digest()
+    return f"{int.from_bytes(digest, 'big') >> 1:x}"
 
 
 def migrate_origins(record: Inputs) -> dict[str, str]:

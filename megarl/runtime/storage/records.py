@@ -10,7 +10,7 @@ from megarl.runtime.storage.outputs import check_own, is_own
 
 CONFIG = "config.yaml"
 CONFIG_BESIDE = "config.megarl.yaml"  # takes its place in a folder whose config.yaml is the user's
-TRACKERS = "logs/trackers.json"  # a run's id at W&B and MLflow
+TRACKERS = "tracker_ids.json"  # a run's ids at W&B and MLflow
 JOURNAL_FILES = r"(step|whole|graded)_\d{6,}"  # other files in rollouts/ are the user's
 NEVER = r"(?!)"  # for files that are megarl's only if another record says that it has worked in the folder
 # Name -> how the file begins, in every released version.
@@ -27,6 +27,7 @@ SIGNATURES = {
     "replay.html": r"<!doctype html>.{0,1000}<title>megarl replay</title>",
     "report.md": r"# \d+ recipes, \d+ seeds, ",
     "results.json": r'\{\s*"scale": ',
+    TRACKERS: r'\{"wandb": ',
     "row.json": r'\{"finished": ',
 }
 
