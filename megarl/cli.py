@@ -32,6 +32,7 @@ from megarl.runtime.files import is_storage_failure, refusal
 from megarl.runtime.libraries.versions import version_line
 from megarl.runtime.signals import signals_like_sigterm
 from megarl.runtime.storage.guarded_folders import storage_policy
+from megarl.runtime.storage.private_inputs import tracking_inputs
 from megarl.types import GuardError, UserError
 
 
@@ -49,6 +50,7 @@ def _reader_is_gone() -> bool:
     return True
 
 
+@tracking_inputs()
 def main(arguments: list[str] | None = None) -> None:
     """Run a command. After an error's message it raises SystemExit; only a rank of a launcher ends at once."""
     arguments = sys.argv[1:] if arguments is None else arguments

@@ -2,6 +2,7 @@
 
 import sys
 
+from megarl.runtime.storage.private_inputs import tracking_inputs
 from megarl.types import UserError
 
 try:
@@ -10,4 +11,5 @@ except UserError as error:  # a library that can't work
     sys.exit(f"convert_checkpoint: error: {error}")
 
 if __name__ == "__main__":
-    main()
+    with tracking_inputs():
+        main()

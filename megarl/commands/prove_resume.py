@@ -20,6 +20,7 @@ from megarl.config import Config, load_config
 from megarl.loop.preflight.machine import libraries_of
 from megarl.models.storage.find_checkpoint import latest_checkpoint
 from megarl.run.metrics_file import read_metrics
+from megarl.run.privacy import keep_private
 from megarl.runtime.files import path
 from megarl.runtime.libraries.supported import check_libraries
 from megarl.runtime.machine import usable_gpus
@@ -57,6 +58,7 @@ def main(arguments: list[str], program: str) -> None:
     settings += ["run.keep_samples=null", "run.mirror=null"]
     config = load_config(options.config, settings)
     check_libraries(*libraries_of(config, "train"))
+    keep_private(options.out, config, options.config)  # which also has the runs' output
     whole, killed = options.out / "whole", options.out / "killed"
     console = PlainConsole()
     first, second = (kill.format(2 * options.steps + 1) for kill in KILLS)  # the first checkpoint is whole by then

@@ -46,7 +46,6 @@ def main(arguments: list[str], program: str) -> None:
     rows = _filtered(files, options, remarks)
     with writing(out, "or name another --out"), scratch(out.parent, out.name) as temporary:
         partial = temporary / out.name
-        partial.touch(0o666 & (folder.stat().st_mode | 0o700))  # the samples of a private folder stay private
         if options.best:
             summary = _write_best(rows, folder, options.best, partial, out)
         else:

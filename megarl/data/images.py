@@ -27,6 +27,7 @@ from megarl.runtime.files import writing
 from megarl.runtime.messages.harmful import Harmful
 from megarl.runtime.messages.log import ADVICE
 from megarl.runtime.messages.terminal import harmful, printable, shortened, warn
+from megarl.runtime.storage.private_inputs import count_as_input, restrict
 from megarl.types import IMAGE_FORMATS, Image, UserError
 from megarl.types import IMAGE_MARK as MARK
 
@@ -82,6 +83,7 @@ class ImageStore:
                 raise BadImage(f"is missing: no file {_shown(path)}; paths start at the data file's folder") from None
             except OSError as error:
                 raise BadImage(f"({_shown(path)}) can't be read: {error.strerror}") from None
+            count_as_input(path)
             size = self._checked(content, f"({_shown(path)}) ")
             self._known[path] = Image(str(path), hashlib.sha256(content).hexdigest(), *size, self._discards_alpha)
         return self._known[path]
@@ -95,6 +97,7 @@ class ImageStore:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 partial = path.with_suffix(f".{os.uname().nodename}.{threading.get_native_id()}")
                 partial.write_bytes(content)
+                restrict([partial], path)
                 partial.replace(path)
         return self._known.setdefault(digest, Image(str(path), digest, *size, self._discards_alpha))
 

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from megarl.runtime.storage.formats import migrate_first_step
 from megarl.runtime.storage.json_lines import intact_records
+from megarl.runtime.storage.private_inputs import count_as_input
 from megarl.types import Metrics
 
 METRICS = "metrics.jsonl"
@@ -18,7 +19,7 @@ class Line(NamedTuple):
 
 def metric_lines(run: Path) -> list[Line]:
     """Return every line of the run's file; none if there is no file yet."""
-    file = run / METRICS
+    count_as_input(file := run / METRICS)
     text = file.read_text(encoding="utf-8", errors="replace") if file.is_file() else ""
     lines = [Line(line, _parse(line)) for line in text.removesuffix("\n").split("\n")] if text else []
     if lines and lines[0].metrics:

@@ -8,12 +8,14 @@ from contextlib import suppress
 from pathlib import Path
 
 from megarl.config import Config, dump_config, yaml12
-from megarl.config.shipped import CONFIGS, PACKAGE
-from megarl.data.readers.downloads import cache_folder, is_downloaded
+from megarl.config.shipped import CONFIGS
+from megarl.data.readers.downloads import is_downloaded, stand_ins
+from megarl.models.storage.hub import HUB_ID, SNAPSHOT, is_hub_id, private_mark
 from megarl.run.fingerprints import code_files
 from megarl.runtime.files import write_whole, writing
 from megarl.runtime.messages.recorded_secrets import with_placeholders
 from megarl.runtime.storage.outputs import is_own
+from megarl.runtime.storage.private_inputs import PRIVATE_MARK, closed_bits, count_as_input, private_among
 from megarl.runtime.storage.records import CONFIG, CONFIG_BESIDE, SIGNATURES
 from megarl.types import UserError
 
@@ -44,18 +46,15 @@ def _without_secrets(text: str) -> str:
 def keep_private(folder: Path, config: Config, config_file: str | Path | None = None) -> None:
     """Close the folder to its group and to others, if they can't read one of the inputs. Raises UserError."""
     folder = folder.resolve()
-    inputs = {path.resolve() for path in _inputs(config, config_file) if os.path.exists(path)}
-    public = {file.resolve() for file in CONFIGS.values()}
-    public |= {path for path in inputs if path.is_relative_to(PACKAGE.resolve()) or "/models--" in str(path)}  # hub's
-    paths = {step for path in inputs - public for step in (path, *path.parents)} - {folder, *folder.parents}
-    private = {path: path.stat() for path in paths if not _permits(path.stat().st_mode, stat.S_IROTH)}
+    inputs = [path for path in _inputs(config, config_file) if path not in CONFIGS.values()]
+    count_as_input(*inputs)
+    private = {path: status for path, status in private_among(inputs).items() if not folder.is_relative_to(path)}
     if not private:
         return
     with writing(folder, "or name another folder"):
         folder.mkdir(parents=True, exist_ok=True)
-    status, closed = folder.stat(), stat.S_IRWXO
-    if not all(_permits(of.st_mode, stat.S_IRGRP) and of.st_gid == status.st_gid for of in private.values()):
-        closed |= stat.S_IRWXG
+    status = folder.stat()
+    closed = closed_bits(private, folder, status.st_gid)
     if not status.st_mode & closed:
         return
     if not status.st_mode & stat.S_ISVTX:  # which marks a folder of all users
@@ -67,24 +66,25 @@ def keep_private(folder: Path, config: Config, config_file: str | Path | None = 
     )
 
 
-def _permits(mode: int, read_bit: int) -> bool:
-    """Return whether these users may read a file, or pass through a folder."""
-    return bool(mode & (read_bit >> 2 if stat.S_ISDIR(mode) else read_bit))
-
-
 def _inputs(config: Config, config_file: str | Path | None) -> Iterator[Path]:
     """Yield the files and folders that the results are made from. Some are names that no file has."""
     model = config.model
     names = config_file, model.path, model.base, model.adapter, model.reference, config.run.init_from
     for name in map(str, filter(None, names)):
         yield from [Path(name).expanduser(), *Path(name).glob("*.safetensors")]
+        if SNAPSHOT.search(name):
+            yield Path(name.partition("/snapshots/")[0], PRIVATE_MARK)
+        elif is_hub_id(name):
+            yield private_mark(name, "model")
     yield from code_files(config).values()
     for task in config.of_tasks.values():
         data = task.data
         sources = [data.train] if isinstance(data.train, str) else [*data.train]
         for source in filter(None, [*sources, data.validation, *(eval_set.source for eval_set in data.eval_sets)]):
-            if is_downloaded(source) and not source.startswith(("http", "hf:")):  # a bucket is private, as this is
-                yield cache_folder()
+            if is_downloaded(source):
+                yield from stand_ins(source)
+            elif HUB_ID.fullmatch(source):
+                yield private_mark(source, "dataset")
             for match in [source, *glob.glob(source, recursive=True)]:
                 if os.path.exists(match):
                     yield from [Path(match), *Path(match).rglob("*")]

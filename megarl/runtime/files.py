@@ -22,6 +22,7 @@ from megarl.runtime.storage.holders import this_process
 from megarl.runtime.storage.io_errors import StorageError, error_number, is_transient, with_retries
 from megarl.runtime.storage.lease import LEASE, accounts_for_flock, leased, live_holder
 from megarl.runtime.storage.outputs import publish, scratch, without_scratch
+from megarl.runtime.storage.private_inputs import count_as_input
 from megarl.runtime.storage.shared import refresh
 from megarl.runtime.storage.urls import NOT_LOCAL, URL
 from megarl.types import UserError
@@ -59,10 +60,11 @@ class NotLocal(UserError, argparse.ArgumentTypeError):
 
 
 def path(text: str) -> Path:
-    """Return a path given on the command line; ~ is the home folder."""
+    """Return a path given on the command line; ~ is the home folder. If it exists, it counts as an input."""
     if URL.match(text):
         raise NotLocal(f"{redacted(text)}: {NOT_LOCAL}")
-    return Path(text).expanduser()
+    count_as_input(expanded := Path(text).expanduser())
+    return expanded
 
 
 def write_whole(path: Path, text: str) -> None:

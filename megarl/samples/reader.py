@@ -11,6 +11,7 @@ import msgspec
 
 from megarl.config import load_config
 from megarl.runtime.storage.formats import complete_sample, lacks_final_scores, migrate_samples
+from megarl.runtime.storage.private_inputs import count_as_input
 from megarl.runtime.storage.records import config_file
 from megarl.samples.table import StoredGroup, StoredSample, by_prompt, scored_as_a_whole
 from megarl.types import UserError
@@ -80,6 +81,7 @@ def read_samples(file: SampleFile, remarks: list[str] | None = None) -> Iterator
 
 def _read(file: SampleFile, remarks: list[str]) -> Iterator[StoredSample]:
     damaged = []
+    count_as_input(file.path)
     with file.path.open("rb", buffering=1 << 20) as lines:
         for number, line in enumerate(lines, 1):
             try:

@@ -1,6 +1,7 @@
 """A run's folder is as private as its inputs, and none of its configs holds a secret."""
 
 import json
+import os
 import stat
 from pathlib import Path
 
@@ -8,10 +9,13 @@ import pytest
 from small_runs import write_config
 from whole_runs import megarl, train
 
+from megarl.cli import main
 from megarl.config import dump_config, parse_config, yaml12
+from megarl.data.sources import Rows
 from megarl.loop.preflight.services import check_secrets
 from megarl.run.privacy import config_record, keep_private, remove_secrets
 from megarl.run.resume import differing
+from megarl.runtime.files import write_whole
 from megarl.runtime.storage.formats import KEY as FORMAT
 from megarl.study.config import load_study
 from megarl.study.runner import run_study
@@ -49,6 +53,32 @@ def test_the_folder_is_closed_to_those_who_cannot_read_an_input(name, mode, expe
     config = parse_config({"model": {"path": "model"}, "data": {"train": "data/*.jsonl", "eval": "held_out=tests"}})
     keep_private(tmp_path / "run", config, "c.yaml")
     assert stat.S_IMODE((tmp_path / "run").stat().st_mode) == expected
+
+
+@pytest.mark.parametrize(("mode", "expected"), [(0o644, 0o644), (0o640, 0o640), (0o600, 0o600)])
+def test_an_output_is_as_readable_as_the_commands_inputs(mode, expected, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("rows.jsonl").write_text("".join(f'{{"question": "{n}+1=", "answer": "{n + 1}"}}\n' for n in range(9)))
+    Path("rows.jsonl").chmod(mode)
+    umask = os.umask(0o022)
+    try:
+        main(["prepare-data", "*.jsonl", "--out", "out/data.jsonl"])
+        write_whole(Path("later.txt"), "of no command")
+    finally:
+        os.umask(umask)
+    assert {stat.S_IMODE(file.stat().st_mode) for file in Path("out").iterdir()} == {expected}
+    assert stat.S_IMODE(Path("later.txt").stat().st_mode) == 0o644
+
+
+@pytest.mark.parametrize("name", ["team/open", "team/private"])
+def test_a_private_data_set_of_the_hub_closes_the_folder_also_offline(name, hub, tmp_path):
+    hub.push(f"datasets/{name}", {"train.jsonl": '{"question": "1+1=", "answer": "2"}\n'})
+    assert len([*Rows("data.train", name)]) == 1
+    hub.offline()
+    (tmp_path / "run").mkdir()
+    (tmp_path / "run").chmod(0o755)
+    keep_private(tmp_path / "run", parse_config(BASE | {"data": {"train": name}}))
+    assert stat.S_IMODE((tmp_path / "run").stat().st_mode) == (0o700 if "private" in name else 0o755)
 
 
 def test_a_folder_of_all_users_is_refused_for_private_inputs(tmp_path):

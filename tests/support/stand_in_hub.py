@@ -20,7 +20,10 @@ def lines(*rows):
 
 
 class Hub(ThreadingHTTPServer):
-    """`requests` has the method and path of each. `refusal`: (part of a path, status, headers) to answer with."""
+    """`requests` has the method and path of each. `refusal`: (part of a path, status, headers) to answer with.
+
+    A repository is private if its name says so.
+    """
 
     def __init__(self, home, monkeypatch):
         super().__init__(("127.0.0.1", 0), Handler)
@@ -80,7 +83,11 @@ class Handler(BaseHTTPRequestHandler):
         folders = sorted({name.rpartition("/")[0] for name in files} - {""})
         entries += [{"type": "directory", "path": name, "oid": commit} for name in folders]
         if found["action"] in (None, "revision"):
-            return 200, {}, {"id": found["repo"].partition("/")[2], "sha": commit}
+            return (
+                200,
+                {},
+                {"id": found["repo"].partition("/")[2], "sha": commit, "private": "private" in found["repo"]},
+            )
         if found["action"] == "paths-info":
             return 200, {}, [entry for entry in entries if entry["path"] in paths]
         if found["action"] == "tree" and (not file or file in folders):

@@ -25,6 +25,15 @@ def cache_folder() -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "megarl/data"
 
 
+def stand_ins(url: str) -> list[Path]:
+    """Return a private path if the data at a URL may be private: it is in a bucket, or read with a token of the hub."""
+    if url.startswith("hf:"):
+        from huggingface_hub import get_token
+
+        return [cache_folder()] if get_token() else []
+    return [] if url.startswith("http") else [cache_folder()]
+
+
 def local_copy(setting: str, url: str, is_begun: bool) -> str:
     """Return the local name of the file, folder or pattern at a URL. Files that haven't changed are downloaded once.
 

@@ -16,6 +16,7 @@ from megarl.runtime.files import write_whole
 from megarl.runtime.messages.error_text import first_line
 from megarl.runtime.messages.log import CORRECTED
 from megarl.runtime.messages.terminal import shortened, warn
+from megarl.runtime.storage.private_inputs import PRIVATE_MARK, count_as_input, tracking_inputs
 from megarl.types import UserError
 
 Kind = Literal["model", "dataset"]
@@ -90,14 +91,46 @@ def download(
 
 def resolve(name: str, kind: Kind) -> str:
     """Return the commit that a name stands for. Raises the client's errors, which `hub_answer` puts into words."""
-    from huggingface_hub import HfApi, constants, errors
+    commit = _commit_of(name, kind)
+    count_as_input(private_mark(name, kind))
+    return commit
+
+
+def private_mark(name: str, kind: Kind) -> Path:
+    """Return a private file that exists if the hub has said that this repository is private."""
+    return cache_folder(name.partition("@")[0], kind) / PRIVATE_MARK
+
+
+def _ask_about(name: str, kind: Kind, seconds: float) -> str:
+    """Return the commit of a name, and record whether its repository is private."""
+    from huggingface_hub import HfApi
+
+    repo, _, revision = name.partition("@")
+    info, mark = (
+        HfApi().repo_info(repo, repo_type=kind, revision=revision or None, timeout=seconds),
+        private_mark(name, kind),
+    )
+    with suppress(OSError):  # a read-only cache
+        if info.private:
+            mark.parent.mkdir(parents=True, exist_ok=True)
+            mark.touch(0o600)
+        else:
+            mark.unlink(missing_ok=True)
+    return str(info.sha)
+
+
+def _commit_of(name: str, kind: Kind) -> str:
+    from huggingface_hub import constants, errors, get_token
 
     repo, _, revision = name.partition("@")
     if COMMIT.fullmatch(revision):
+        if get_token() and not cache_folder(repo, kind).exists():  # it may be private
+            with suppress(Exception):  # the download reports what is wrong
+                _ask_about(name, kind, constants.HF_HUB_ETAG_TIMEOUT)
         return revision
     seconds = constants.HF_HUB_ETAG_TIMEOUT if cached_commit(name, kind) else PATIENCE
     try:
-        return str(HfApi().repo_info(repo, repo_type=kind, revision=revision or None, timeout=seconds).sha)
+        return _ask_about(name, kind, seconds)
     except errors.RevisionNotFoundError, errors.HFValidationError:
         raise
     except Exception as error:
@@ -124,7 +157,7 @@ def cached_commit(name: str, kind: Kind) -> str | None:
 def remember(name: str, commit: str, kind: Kind) -> None:
     """Make the name stand for this commit without the hub, for the hub's own clients too."""
     if not name.endswith(f"@{commit}") and cached_commit(name, kind) != commit:
-        with suppress(OSError):  # a read-only cache
+        with suppress(OSError), tracking_inputs():  # the cache may be read-only, or shared; no input goes into it
             write_whole(_reference(name, kind), commit)
 
 
@@ -205,7 +238,7 @@ def _note_revision(name: str, commit: str) -> None:
     repo, _, revision = name.partition("@")
     known, revision = revisions_of(f"{repo}@{commit}"), revision or "main"
     if revision not in (commit, *known):
-        with suppress(OSError):
+        with suppress(OSError), tracking_inputs():  # as in `remember`
             write_whole(cache_folder(repo, "model") / "megarl" / commit, "\n".join([*known, revision, ""]))
 
 

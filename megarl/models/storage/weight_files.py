@@ -9,6 +9,7 @@ import torch
 from safetensors import safe_open
 
 from megarl.runtime.files import read_json, refuse_pointer
+from megarl.runtime.storage.private_inputs import count_as_input
 from megarl.types import UserError
 
 SINGLE, INDEX = "model.safetensors", "model.safetensors.index.json"
@@ -54,6 +55,7 @@ def stored_tensors(folder: Path, files: Iterable[str] = ()) -> dict[str, Stored]
     tensors: dict[str, Stored] = {}
     for file in files or weight_files(folder)[1]:
         refuse_pointer(folder / file)
+        count_as_input(folder / file)
         try:
             handle = safe_open(folder / file, framework="pt")
         except Exception as error:  # safetensors raises its own type for truncated or foreign files

@@ -6,7 +6,7 @@ folders that were moved, copied or written by an earlier version. A superseded j
 functions.
 
 Every output leaves its scratch folder through `publish`, which flushes it first: NFS may report a failed write only at
-fsync or close.
+fsync or close. It also closes the output to those who can't read the command's inputs (private_inputs.py).
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from megarl.runtime.storage.holders import kernel_lock
 from megarl.runtime.storage.io_errors import append, best_effort, with_retries
 from megarl.runtime.storage.io_progress import fsync
 from megarl.runtime.storage.lease import fence, is_leased
+from megarl.runtime.storage.private_inputs import restrict
 from megarl.types import UserError
 
 # A reader takes a folder with one of these for a complete model, so they are moved into place last.
@@ -50,7 +51,7 @@ def scratch(place: Path, purpose: str) -> Iterator[Path]:
     with parents(place):
         outer = place / f"{_prefix(purpose)}{secrets.token_hex(8)}"
         try:  # around mkdir too: a signal is most often handled right after a system call
-            outer.mkdir()  # unlike mkdtemp, follows the umask
+            outer.mkdir(0o700)  # an output may turn out to be private; the folder within follows the umask
             with (outer / "lock").open("ab", buffering=0) as lock:
                 with suppress(OSError):  # a file system without locks: nothing is swept there
                     fcntl.flock(lock, fcntl.LOCK_EX)
@@ -145,7 +146,9 @@ def publish(source: Path, target: Path, replace: bool = False, make_way: Callabl
     With `replace`, a file replaces `target` atomically. `make_way` may remove what is in the way: it is called only
     once the new copy is on disk.
     """
-    for entry in [*source.rglob("*"), source]:
+    entries = [*source.rglob("*"), source]
+    restrict(entries, target)
+    for entry in entries:
         fsync(entry)
         report_progress()
     fence()
