@@ -171,7 +171,13 @@ class EngineGuard:
                 f"{finding}; {cause}. vLLM's sampler is biased: try {NO_DRAFTS}, remove vLLM's "
                 f"plugins and rollout.vllm, and test the GPUs (a higher {LIMIT_KEY} allows such a difference)"
             )
-        self._job.log.say(alarm(CORRECTED, f"{finding}; its samples are discarded, and engine {engine} is restarted"))
+        self._job.log.say(
+            alarm(
+                CORRECTED,
+                f"{finding}; its samples are discarded, and engine {engine} is restarted",
+                name="engine_mismatch",
+            )
+        )
         self._biased.add(engine)
         self._draws[engine] = Draws()
         self._source.restart(engine, "stopped for its biased sampler")
@@ -194,7 +200,11 @@ class EngineGuard:
             )
         engine = wrong[0]
         job.log.say(
-            alarm(CORRECTED, f"{finding}; its samples are discarded, and engine {engine} is restarted{replay_hint}")
+            alarm(
+                CORRECTED,
+                f"{finding}; its samples are discarded, and engine {engine} is restarted{replay_hint}",
+                name="engine_mismatch",
+            )
         )
         self._restarted.add(engine)
         self._cleared.discard(engine)

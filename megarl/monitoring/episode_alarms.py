@@ -34,6 +34,8 @@ class FailingCalls:
                             CORRECTED,
                             f"{episode['reason']}; such episodes are masked ({self._failed_setups} so far): see "
                             f"{self._log}",
+                            name="setup_failures",
+                            count=self._failed_setups,
                         )
                     )
             for tool, error in episode.get("calls", ()):
@@ -52,5 +54,8 @@ class FailingCalls:
                         ADVICE,
                         f"{errors.total()} of the last {len(recent)} {subject} failed, {count} of them with "
                         f"{commonest}; unless that is the policy's mistake, fix the environment: see {self._log}",
+                        name="failing_episodes",
+                        failed=errors.total(),
+                        of=len(recent),
                     )
                 )

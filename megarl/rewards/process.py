@@ -273,7 +273,13 @@ class Workers:
             if node in self._nodes:
                 self._nodes.remove(node)
                 why = error if isinstance(error, UserError) else f"its worker {error}"
-                self._say(lasting_alarm(CORRECTED, f"reward {name} runs without {node.name} ({node.host}): {why}"))
+                self._say(
+                    lasting_alarm(
+                        CORRECTED,
+                        f"reward {name} runs without {node.name} ({node.host}): {why}",
+                        name="reward_node_lost",
+                    )
+                )
         elif isinstance(error, UserError):
             self._fail(error)
         elif ":" in name:

@@ -181,7 +181,7 @@ class Supervisor:
                 if is_last_attempt or died.would_recur:
                     error_type = RefusedArguments if died.cause is FailureCause.BAD_ARGUMENTS else RolloutError
                     raise error_type(replica.describe(died)) from None
-                self.say(alarm(CORRECTED, f"{replica.describe(died)}; trying once more"))
+                self.say(alarm(CORRECTED, f"{replica.describe(died)}; trying once more", name="engine_start_failed"))
 
     async def _start_process(self, replica: EngineReplica) -> None:
         """Start a new process for the engine, and wait until it has loaded the model. Raises WorkerDied."""
@@ -205,7 +205,7 @@ class Supervisor:
             cause, unfinished = await replica.listen(self.router.dispatch)
             retry_note = f"; its {len(unfinished)} unfinished responses are generated again" if unfinished else ""
             restart_note = "; starting another" if replica.deaths < RESTARTS else ""
-            self.say(alarm(CORRECTED, f"{replica.last_error}{retry_note}{restart_note}"))
+            self.say(alarm(CORRECTED, f"{replica.last_error}{retry_note}{restart_note}", name="engine_died"))
             self.router.retry(unfinished)
             while replica.engine is None:
                 replica.count_death(cause, RESTARTS)
@@ -219,7 +219,13 @@ class Supervisor:
                 except WorkerDied as died:
                     cause = died
                     if not replica.postponed:  # else `sleep` has killed it
-                        self.say(alarm(CORRECTED, f"{replica.describe(f'its restart failed: {died}')}"))
+                        self.say(
+                            alarm(
+                                CORRECTED,
+                                f"{replica.describe(f'its restart failed: {died}')}",
+                                name="engine_restart_failed",
+                            )
+                        )
             self.restarts += 1
             if not self.restarted.done():
                 self.restarted.set_result(None)
@@ -227,7 +233,7 @@ class Supervisor:
     def _give_up(self, replica: EngineReplica) -> None:
         """Report that the engine won't be restarted again. If all engines are now dead, fail all requests."""
         deaths = f"it died {replica.deaths} times without finishing a response, and is given up"
-        self.say(lasting_alarm(CORRECTED, replica.describe(deaths)))
+        self.say(lasting_alarm(CORRECTED, replica.describe(deaths), name="engine_lost"))
         if error := self.router.all_dead_error():
             self.router.fail(error)
 

@@ -242,7 +242,13 @@ def _fetch_checkpoints(config: Config, bucket: Bucket, contents: Contents, last:
             files = [file.removeprefix(f"{name}/") for file in contents.sizes if file.startswith(f"{name}/")]
             in_parallel(lambda file: bucket.get(f"{name}/{file}", new / file), files)
             if damage := _damage(new):
-                log(alarm(CORRECTED, f"{bucket.url}/{name} is damaged ({damage}): it is skipped"))
+                log(
+                    alarm(
+                        CORRECTED,
+                        f"{bucket.url}/{name} is damaged ({damage}): it is skipped",
+                        name="damaged_checkpoint",
+                    )
+                )
                 return False
             publish(new, folder / name)
         progress.sent[f"{name}/{COMPLETE}"] = stamp(folder / name / COMPLETE)
@@ -255,7 +261,13 @@ def _fetch_checkpoints(config: Config, bucket: Bucket, contents: Contents, last:
     rows = read_metrics(folder)
     if not any(row["step"] == start for row in rows):
         lacks = f"{bucket.url}/{METRICS} is damaged: it lacks step {start}"
-        log(alarm(CORRECTED, f"{lacks}; checkpoints without metrics are kept, since one of them may be the best"))
+        log(
+            alarm(
+                CORRECTED,
+                f"{lacks}; checkpoints without metrics are kept, since one of them may be the best",
+                name="damaged_record",
+            )
+        )
     for run in (config.run, recorded_config(folder).run):  # this config may lack what the run has recorded
         for step in best_steps(run, rows, [step for step in steps if step <= start]):
             is_fetched(step)

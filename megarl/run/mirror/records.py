@@ -121,7 +121,7 @@ def fetch_record(bucket: Bucket, contents: Contents, name: str, file: Path) -> b
         if _download(bucket, version.name, file) == version:
             if found != earlier or version != current:  # else its upload was only cut off before the copy
                 which = "its verified copy" if version == current else "another version"
-                log(alarm(CORRECTED, f"{bucket.url}/{name} is damaged: {which} is used"))
+                log(alarm(CORRECTED, f"{bucket.url}/{name} is damaged: {which} is used", name="damaged_record"))
             return False
     file.unlink(missing_ok=True)
     if name in ESSENTIAL:
@@ -129,7 +129,7 @@ def fetch_record(bucket: Bucket, contents: Contents, name: str, file: Path) -> b
             f"run.mirror={bucket.url} has no intact {name}; restore it, or delete {VERSIONS}/ there to resume from "
             "unverified files"
         )
-    log(alarm(CORRECTED, f"{bucket.url}/{name} is damaged, and so is its copy: it is left out"))
+    log(alarm(CORRECTED, f"{bucket.url}/{name} is damaged, and so is its copy: it is left out", name="damaged_record"))
     return False
 
 

@@ -102,7 +102,7 @@ class Mirror:
         )
         if insists:
             raise ServiceDown(failure)
-        self._say(alarm(ADVICE, failure))
+        self._say(alarm(ADVICE, failure, name="mirror_incomplete"))
 
     def _wait_for(self, sending: Future[bool], insists: bool) -> bool:
         """Return whether all has arrived. A slow upload may report no progress for minutes, so another connection asks
@@ -144,7 +144,13 @@ class Mirror:
             if time.monotonic() - self._alarmed >= ALARM_SECONDS and not self._bucket.is_closed:
                 self._alarmed = time.monotonic()
                 failure = f"run.mirror={self._bucket.url} can't be written ({cause_of(error)})"
-                self._say(alarm(ADVICE, f"{failure}; until it can, new results are only in {self._folder}"))
+                self._say(
+                    alarm(
+                        ADVICE,
+                        f"{failure}; until it can, new results are only in {self._folder}",
+                        name="mirror_unwritable",
+                    )
+                )
             return False
         finally:
             self.pinned = set()

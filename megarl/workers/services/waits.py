@@ -77,7 +77,11 @@ class WaitReporter:
             for wait in waits:
                 if wait.trouble and now >= quiet_until.get(kind := (wait.service, wait.is_outage), 0.0):
                     quiet_until[kind] = now + REPEAT_SECONDS
-                    self._say(alarm(CORRECTED, f"waiting for {wait}") if wait.is_outage else f"waiting for {wait}")
+                    self._say(
+                        alarm(CORRECTED, f"waiting for {wait}", name="service_outage")
+                        if wait.is_outage
+                        else f"waiting for {wait}"
+                    )
             self._write("\n".join(map(str, waits)))
         self._write("")
 
