@@ -1,16 +1,16 @@
 """A run's folder is no more readable than its inputs, and its records hold no secret of its config."""
 
-import glob
-import os
 import stat
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 
 from megarl.config import Config, dump_config, yaml12
 from megarl.config.shipped import CONFIGS
 from megarl.data.readers.downloads import is_downloaded, stand_ins
 from megarl.models.storage.hub import HUB_ID, SNAPSHOT, is_hub_id, private_mark
+from megarl.run.data_files import paths_of, sources_by_split
 from megarl.run.fingerprints import code_files
 from megarl.runtime.files import write_whole, writing
 from megarl.runtime.messages.recorded_secrets import with_placeholders
@@ -77,14 +77,9 @@ def _inputs(config: Config, config_file: str | Path | None) -> Iterator[Path]:
         elif is_hub_id(name):
             yield private_mark(name, "model")
     yield from code_files(config).values()
-    for task in config.of_tasks.values():
-        data = task.data
-        sources = [data.train] if isinstance(data.train, str) else [*data.train]
-        for source in filter(None, [*sources, data.validation, *(eval_set.source for eval_set in data.eval_sets)]):
-            if is_downloaded(source):
-                yield from stand_ins(source)
-            elif HUB_ID.fullmatch(source):
-                yield private_mark(source, "dataset")
-            for match in [source, *glob.glob(source, recursive=True)]:
-                if os.path.exists(match):
-                    yield from [Path(match), *Path(match).rglob("*")]
+    for source in chain(*sources_by_split(config).values()):
+        if is_downloaded(source):
+            yield from stand_ins(source)
+        elif HUB_ID.fullmatch(source):
+            yield private_mark(source, "dataset")
+        yield from paths_of(source)

@@ -2,6 +2,7 @@
 
 import ast
 import json
+import os
 import re
 import sys
 from collections.abc import Callable
@@ -17,9 +18,10 @@ from vision_models import make_vision_model
 
 import megarl
 from megarl.commands.api import launch
-from megarl.config import load_config
+from megarl.config import dump_config, load_config
 from megarl.loop.preflight import check_run
 from megarl.run.models import with_models
+from megarl.run.resume import run_folder
 from megarl.runtime.messages.harmful import Harmful
 from megarl.runtime.messages.log import Severity
 from megarl.runtime.messages.terminal import HarmfulFinding, accepting, findings_of, harmful, obeys_accept
@@ -61,6 +63,7 @@ class Case:
     fixed_files: dict[str, str] = field(default_factory=dict)  # edits that follow it
     during_run: bool = False  # the checks can't find it, so the test trains
     command: str = "train"
+    resumes: bool = False
     make: Callable[[], object] = lambda: None  # writes its other files, such as models
     follow: Callable[[], object] | None = None  # edits those as the advice says
     needs: tuple[str, ...] = ()  # programs
@@ -147,6 +150,16 @@ def make_unsloth_adapter():
 def name_layout():
     settings = json.loads(Path("tuned/adapter_config.json").read_text())
     write({"tuned/adapter_config.json": json.dumps(settings | {"lora_B_layout": "grouped_by_expert"})})
+
+
+def make_old_run_and_edit_its_data():
+    config = with_models(load_config("run.yaml"))
+    with run_folder(config, "train", resume=False):
+        write({"run/config.yaml": dump_config(config), "run/metrics.jsonl": '{"step": 0}\n'})
+    record = json.loads(Path("run/inputs.json").read_text())
+    old = {name: value for name, value in record.items() if name != "format_version" and "(source)" not in name}
+    write({"run/inputs.json": json.dumps(old), "train.jsonl": jsonl(sums(range(7)))})
+    os.utime("run/inputs.json", (0, 0))
 
 
 CASES: dict[str, Case] = {
@@ -431,6 +444,13 @@ CASES: dict[str, Case] = {
         during_run=True,
         make=make_image_inputs,
     ),
+    "an old run's data, edited": Case(
+        Harmful.EDITED_DATA,
+        "train.jsonl is newer than run/inputs.json, and data.train/train.jsonl now gives 7 problems instead of 8",
+        fixed_files={"train.jsonl": jsonl(sums())},
+        make=make_old_run_and_edit_its_data,
+        resumes=True,
+    ),
 }
 
 
@@ -459,7 +479,11 @@ def test_a_harmful_finding_ends_with_its_advice_or_when_it_is_accepted(case, tmp
         if case.during_run:
             launch("run.yaml", [*case.overrides, *overrides], resume=resume)
         else:
-            check_run(with_models(load_config("run.yaml", [*case.overrides, *overrides])), case.command, resume)
+            check_run(
+                with_models(load_config("run.yaml", [*case.overrides, *overrides])),
+                case.command,
+                resume or case.resumes,
+            )
 
     with pytest.raises(UserError, match=re.escape(case.words)) as refusal:
         start()

@@ -42,3 +42,4 @@ class Harmful(StrEnum):
     REJECTED_SOLUTIONS = auto()
     UNSEEN_EPISODE_IMAGES = auto()
     GLOBAL_STATE = auto()
+    EDITED_DATA = auto()

@@ -213,9 +213,9 @@ def is_outdated(record: Inputs) -> bool:
     return KEY not in record
 
 
-def lacks_provenance(record: Inputs) -> bool:
-    """Return whether the run of this record doesn't say which of its settings megarl has chosen."""
-    return record.get(KEY, "6") == "6"
+def lacks_provenance(config: dict[str, Any]) -> bool:
+    """Return whether a recorded config, as it is stored, doesn't say which of its values megarl has chosen."""
+    return format_of(config) < 7
 
 
 def is_of_another_release(record: Inputs) -> bool:
