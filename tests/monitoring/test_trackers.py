@@ -170,7 +170,7 @@ def test_an_alarm_is_an_alert_of_wandb(wandb, tmp_path):
     with RunLog(config_of(tmp_path, wandb_project="tests"), leads=True) as log:
         log.step(1, {"response/truncated": 0.9, "samples/generated": 512})
     (alert,) = [record.alert for record in offline_records(tmp_path) if record.HasField("alert")]
-    assert alert.title == "response/truncated value=0.9" and alert.text.startswith("step 1: response/truncated")
+    assert alert.text.startswith(f"step 1: {alert.title}; see logs/megarl.log") and "rollout.max_" not in alert.text
 
 
 @pytest.mark.processes
