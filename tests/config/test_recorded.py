@@ -170,6 +170,14 @@ def test_a_longer_length_is_kept_and_a_trial_continues_to_the_files(length, over
         Path("run/config.yaml").write_text(dump_config(resumed))
 
 
+def test_an_edit_of_a_copy_of_a_recorded_config_counts():
+    Path("mine.yaml").write_text(MINE.replace("{model", "{run: {keep_checkpoints: 3}, model"))
+    Path("copy.yaml").write_text(dump_config(load_config("mine.yaml", ["run.keep_checkpoints=9"])))
+    begin("copy.yaml")
+    Path("copy.yaml").write_text(Path("copy.yaml").read_text().replace("keep_checkpoints: 9", "keep_checkpoints: 3"))
+    assert resume("copy.yaml").run.keep_checkpoints == 3
+
+
 def test_a_shipped_config_replaces_no_override():
     begun = begin("quickstart", "run.stall_minutes=7", "run.steps=3", "learner.world_size=4")
     assert resume("quickstart") == begun
