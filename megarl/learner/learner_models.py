@@ -64,6 +64,7 @@ class LearnerModels:
         self.config = config
         self.recipe = recipe
         self.mesh = mesh
+        self.micro_batch_tokens = config.micro_batch_tokens  # a run on GPUs sets what it has chosen
         self.temperature = used_temperature(temperature)
         self.arch = architecture(hf_config)
         check_options(config.learner, config.model.precision, hf_config)

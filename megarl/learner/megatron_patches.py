@@ -8,18 +8,22 @@ import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import cache, partial
+from types import SimpleNamespace
 from typing import Any
 
 import torch
 from megatron.core.distributed import DistributedDataParallel, param_and_grad_buffer
+from megatron.core.optimizer import clip_grads
 from megatron.core.ssm.gated_delta_net import common, gdn
 from megatron.core.tensor_parallel import layers, random
 from megatron.core.transformer.moe import moe_utils
+from megatron.core.utils import local_multi_tensor_l2_norm
 from torch import Tensor
 
 from megarl.ops import delta_rule
 from megarl.ops.fla_tuning import tune_for_two_lengths
 from megarl.ops.implementation import uses_recurrent_kernels
+from megarl.ops.linear import add_product
 from megarl.runtime.libraries.patches import original, patch, patched
 
 _FLEX_ROUTING = {
@@ -38,11 +42,33 @@ def apply() -> None:
     # Transformer Engine's router GEMM reads a 16-bit bias as 32-bit and rounds float32 to TF32. With None, Megatron
     # computes in float32. It looks this name up even where Transformer Engine isn't installed.
     patch(moe_utils, "te_general_gemm", _router_gemm if torch.cuda.is_available() else None)
-    if not torch.cuda.is_available():  # then the CUDA and CPU RNG states are the same, which Megatron would warn of
+    if torch.cuda.is_available():
+        torch.backends.cuda.enable_cudnn_sdp(False)  # cuDNN would build a plan for each new shape of attention
+        _accumulate_in_gemms()
+        if original(clip_grads, "l2_norm_impl") is local_multi_tensor_l2_norm:  # it waits for the GPU for each tensor
+            patch(clip_grads, "l2_norm_impl", _total_norm)
+    else:  # then the CUDA and CPU RNG states are the same, which Megatron would warn of
         patch(random, "_set_cuda_rng_state", lambda state, device=-1, graph_safe=False: torch.set_rng_state(state))
         logging.getLogger(random.__name__).addFilter(lambda record: "CPU RNG state changed" not in record.getMessage())
         for name in ("dist_all_gather_func", "dist_reduce_scatter_func"):
             patch(param_and_grad_buffer, name, partial(_unless_alone, original(param_and_grad_buffer, name)))
+
+
+def _accumulate_in_gemms() -> None:
+    """Have Megatron's own linear layers add weight gradients to main_grad within torch's GEMM, in place of Apex's."""
+
+    def accumulate(inputs: Tensor, grad_output: Tensor, main_grad: Tensor) -> None:
+        add_product(main_grad, grad_output.flatten(0, -2).t(), inputs.flatten(0, -2))
+
+    patch(layers, "_grad_accum_fusion_available", True)
+    layers.fused_weight_gradient_mlp_cuda = SimpleNamespace(wgrad_gemm_accum_fp32=accumulate)
+
+
+def _total_norm(
+    chunk_size: int, overflow: Tensor, tensors: list[list[Tensor]], per_tensor: bool
+) -> tuple[Tensor, None]:
+    """The L2 norm of all tensors, in the convention of Apex's multi_tensor_l2norm."""
+    return torch.nn.utils.get_total_norm(tensors[0]).reshape(1), None
 
 
 def _router_gemm(
@@ -78,16 +104,6 @@ def _kernel_or_torch(kernel: Any, in_torch: Callable[..., Any], *args: Any, **kw
     x = next(value for value in (*args, *kwargs.values()) if hasattr(value, "is_cuda"))
     fits = kernel is not None and uses_recurrent_kernels(x)
     return (kernel if fits else in_torch)(*args, **kwargs)
-
-
-def has_apex() -> bool:
-    """Whether Apex's kernel for gradient accumulation is installed. Transformer Engine's layers have their own."""
-    return hasattr(layers, "fused_weight_gradient_mlp_cuda")
-
-
-def without_apex_check() -> AbstractContextManager[None]:
-    """Let Megatron build its output layer with gradient accumulation fusion: that layer's GEMMs are never run."""
-    return patched(layers, "_grad_accum_fusion_available", True)
 
 
 def weak_gradient_hooks() -> AbstractContextManager[None]:

@@ -31,8 +31,23 @@ def prepare(optimizer: Any) -> None:
                 with_step = _with_the_step_of(next(filter(_has_parameters, parts)), part)
                 patch(part, "DistributedOptimizer.state_dict", with_step)
         if isinstance(part.optimizer, torch.optim.AdamW):
-            for state in part.optimizer.state.values():
-                state["step"] = torch.zeros(())
+            _fuse_on_gpus(part.optimizer)
+            set_torch_step(part.optimizer, 0)
+
+
+def _fuse_on_gpus(adam: torch.optim.AdamW) -> None:
+    """The fused step reads each tensor once, and has no temporaries. Megatron passes no option for it."""
+    for group in adam.param_groups:
+        if any(param.is_cuda for param in group["params"]):
+            group["fused"] = True
+
+
+def set_torch_step(adam: torch.optim.Optimizer, step: int) -> None:
+    """Set the number of steps that torch's Adam has taken. A fused one keeps it on the parameter's device."""
+    for group in adam.param_groups:
+        for param in group["params"]:
+            device = param.device if group.get("fused") else "cpu"
+            adam.state[param]["step"] = torch.full((), float(step), device=device)
 
 
 def parts_of(optimizer: Any) -> list[Any]:

@@ -76,6 +76,7 @@ class Trainable:
         tensors = [value for optimizer in optimizers for state in optimizer.state.values() for value in state.values()]
         tensors += [param for optimizer in optimizers for group in optimizer.param_groups for param in group["params"]]
         tensors = [tensor for tensor in tensors if torch.is_tensor(tensor) and tensor.device == device]
+        tensors = [tensor for tensor in tensors if tensor.dim()]  # without the counts of steps
         return [tensor for tensor in tensors if tensor.untyped_storage().data_ptr() not in weight_storages]
 
     @property

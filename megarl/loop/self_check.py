@@ -38,7 +38,7 @@ def check_learner(job: Job, learner: Learner, *, on_any_device: bool = False) ->
         texts = mesh.broadcast(trial_texts(job.config.model.path) if mesh.rank == 0 else None)
         check = check_gradient(learner, texts)
     if not check.wrong:
-        log.say(f"gradient check: {_summary(check)} ({checking.seconds:.0f} s)")
+        log.say(f"gradient check: {_summary(check, learner.kernels.shares)} ({checking.seconds:.0f} s)")
         return
     hosts = [*dict.fromkeys(mesh.gather(socket.gethostname()))]
     place = hosts[0] if len(hosts) == 1 else f"the {len(hosts)} hosts from {hosts[0]} to {hosts[-1]}"
@@ -62,7 +62,7 @@ def trial_texts(model: str) -> list[list[int]]:
     return texts
 
 
-def _summary(check: GradientCheck) -> str:
+def _summary(check: GradientCheck, kernel_shares: list[float]) -> str:
     parts = []
     if ratios := check.passed.values():
         parts.append(f"{len(ratios)} groups of parameters pass, with ratios of {min(ratios):.2f} to {max(ratios):.2f}")
@@ -74,7 +74,7 @@ def _summary(check: GradientCheck) -> str:
     if check.unconfirmed:
         parts.append(f"on one of two texts, {check.unconfirmed[0]}")
     else:
-        share = max(error.size / error.limit for error in check.closest.values())
+        share = max([*kernel_shares, *(error.size / error.limit for error in check.closest.values())])
         parts.append(f"the comparisons reach {share:.0%} of their limits")
     if "layers" not in check.closest:
         parts.append("layers are not compared, for lack of GPU memory")

@@ -44,11 +44,6 @@ def uses_transformer_engine(dtype: torch.dtype) -> bool:
     return torch.cuda.get_device_capability() >= (9, 0) or has_flash_attention()
 
 
-def has_fused_adam() -> bool:
-    """Whether Megatron finds Transformer Engine's or Apex's Adam; else it takes torch's."""
-    return bool(find_spec("transformer_engine") or find_spec("amp_C"))
-
-
 def has_flash_attention() -> bool:
     """Whether flash-attn has a version that Transformer Engine accepts; else it keeps whole attention matrices."""
     try:

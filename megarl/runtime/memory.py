@@ -68,6 +68,20 @@ def gpu_used() -> float | None:
     return (total - free) / GIB
 
 
+def has_room_for(size: int) -> bool:
+    """Return whether this process can allocate so many more bytes of its device.
+
+    An OOM among collectives can't be recovered from, so ranks ask this first.
+    """
+    import torch
+
+    try:
+        torch.empty(size, dtype=torch.uint8, device="cuda" if torch.cuda.is_available() else "cpu")
+    except torch.OutOfMemoryError:
+        return False
+    return True
+
+
 @cache
 def _malloc_trim() -> Callable[[int], int] | None:
     return getattr(ctypes.CDLL(None), "malloc_trim", None)

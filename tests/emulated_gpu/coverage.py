@@ -27,7 +27,7 @@ ON_CPU = re.compile(
 )
 FUNCTIONS = {  # file -> a pattern for the names of its GPU-only functions
     "learner/fast_paths.py": "free_fp8_weights",
-    "learner/megatron_patches.py": "has_apex",
+    "learner/megatron_patches.py": "_accumulate_in_gemms|_total_norm",
     "learner/modules/packed.py": "calls",
     "learner/modules/shared_prompts.py": ".*",
     "learner/trainable.py": "_give_placeholder_grad",

@@ -60,6 +60,8 @@ def _statistics(device=None):
 def _attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=False, scale=None, enable_gqa=False):
     if query.is_cpu:
         return _on_cpu(query, key, value, attn_mask, dropout_p, is_causal, scale=scale, enable_gqa=enable_gqa)
+    if torch.is_autocast_enabled("cuda"):
+        query, key, value = (x.to(torch.get_autocast_dtype("cuda")) for x in (query, key, value))
     is_boolean = attn_mask is not None and attn_mask.dtype is torch.bool
     mask = torch.where(attn_mask, 0.0, -torch.inf).to(query.dtype) if is_boolean else attn_mask
     flash = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu

@@ -18,7 +18,7 @@ from megarl.learner.families import nemotron_h
 from megarl.learner.mesh import Mesh
 from megarl.learner.modules import delta_net, vision_encoder
 from megarl.models.vision import encoder_shapes
-from megarl.ops import rounding
+from megarl.ops import rotary, rounding
 
 
 def without_weight_files():
@@ -62,16 +62,26 @@ def with_fused_rms_norm():
         @staticmethod
         def forward(ctx, *inputs):
             ctx.save_for_backward(*inputs)
-            return torch.empty_like(inputs[0])
+            return _fused("norm", inputs, inputs[0].new_empty(inputs[0].shape))
 
         @staticmethod
         def backward(ctx, grad):
-            return tuple(map(torch.empty_like, ctx.saved_tensors))
+            gradients = [x.new_empty(x.shape) for x in ctx.saved_tensors]
+            return tuple(_fused("norm", [grad, ctx.saved_tensors], gradient) for gradient in gradients)  # a kernel each
 
     def rms_norm(x, shape, weight=None, eps=None):
-        return RMSNorm.apply(x) if weight is None else RMSNorm.apply(x, weight)
+        return RMSNorm.apply(x.contiguous()) if weight is None else RMSNorm.apply(x.contiguous(), weight)
 
     torch.nn.functional.rms_norm = rms_norm
+
+
+def with_fused_rope():
+    """torch.compile makes one kernel for the queries and one for the keys."""
+
+    def rotated_pair(query, key, cos, sin, inverse):
+        return tuple(_fused("rope", [x, cos, sin], x.new_empty(x.shape)) for x in (query, key))
+
+    rotary._compiled = lambda: rotated_pair
 
 
 def with_fused_gates():
@@ -102,7 +112,7 @@ def without_other_ranks():
         ranks = range(mesh.world_size)
         if isinstance(value, str):  # the GPUs' ids
             return [*map(str, ranks)]
-        if isinstance(value, int):  # the data-parallel ranks
+        if type(value) is int:  # the data-parallel ranks
             return [rank // mesh.tp_size % mesh.copies // mesh.cp_size for rank in ranks]
         return [value]
 

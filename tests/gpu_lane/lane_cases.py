@@ -55,7 +55,6 @@ WORDS = {
     "no_kernel": [],  # cuDNN has no bottom-right mask
     "deepep": ["learner.megatron.moe_token_dispatcher_type=flex"],  # with a stand-in for its interface
     "triton": [],  # megarl's kernels run in Triton's interpreter
-    "apex": [],  # Apex is installed
     "self_check": [],  # only the checks that a run makes at its start, as in self_checks.py
 }
 # Model, ranks, then WORDS and keys of the learner. Between them these cover every family and every option once.
@@ -126,10 +125,10 @@ BF16_ONLY = [
     "gpt_oss 2 tp=2 lora share_prompts=true",
     "gpt_oss 2 tp=2 unfused per_rank",
     "all_experts 2 tp=2 packing=false",
-    "gpt_oss 2 cp=2 ep=2 overlap apex",  # windows under context parallelism: megarl's own layers
+    "gpt_oss 2 cp=2 ep=2 overlap",  # windows under context parallelism: megarl's own layers
     "gemma3_text 2 pp=2 lora recompute=selective",
     "gemma3_text 2 tp=2 sequence_parallel=false unfused packing=false",
-    "gemma3_text 4 tp=2 cp=2 apex",
+    "gemma3_text 4 tp=2 cp=2",
     "gemma3 2 pp=2",
     "gemma3_text 1 branches share_prompts=true recompute=full",
     "gpt_oss 2 tp=2 branches share_prompts=true",
@@ -161,7 +160,7 @@ FULL += [f"{layout} {recipe}".strip() for turn, layout in enumerate(IN_TURNS) fo
 FULL += ["deepseek_v3 1 blockwise", "moonlight 1 tensorwise", "moonlight 1 blockwise"]
 FULL += ["qwen3_moe 2 tp=2 blockwise share_prompts=true calls", "qwen3 2 cp=2 tensorwise share_prompts=true"]
 FULL += ["qwen3_moe 1 expert_lora tensorwise"]
-FULL += ["gemma4_moe 2 ep=2", "gemma4_e 2 tp=2 apex", "many_heads 2 tp=2 ep=2 etp=1 blockwise"]
+FULL += ["gemma4_moe 2 ep=2", "gemma4_e 2 tp=2", "many_heads 2 tp=2 ep=2 etp=1 blockwise"]
 FULL += ["nemotron_h 1", "nemotron_latent 1"]  # their other cases have prefix trees
 FULL += [f"{family} 1" for family in DISTINCT if family not in {case.split()[0] for case in QUICK + FULL}]
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import torch
 from dealing import learn, score
-from emulated_gpu import apex, nccl, triton_kernels
+from emulated_gpu import nccl, triton_kernels
 from emulated_gpu.device import state
 from emulated_gpu.replay import first_fault
 from emulated_gpu.te import attention
@@ -36,8 +36,6 @@ def check_case(text, folder, scratch):
     """Raise AssertionError, whose message begins with the name of the check. Writes the errors to scratch/errors."""
     signal.alarm(HANG_SECONDS)
     case = Case(text)
-    if "apex" in case.words:
-        apex.install()
     config = case.config(folder)
     mesh = Mesh(config.learner)
     learner = with_expected_sharing(case, config, mesh)
@@ -190,7 +188,6 @@ def check_fast_paths(case, learner):
     has_experts = any(hasattr(layer.mlp, "router") for layer in learner.policy.module.layers)
     assert bool(state.kernels["permute"]) == (has_experts and fused), "fast paths: permute fusion"
     assert bool(state.kernels["quantize"]) == bool(config.fp8), "fast paths: FP8"
-    assert bool(state.kernels["wgrad"]) == ("apex" in case.words), "fast paths: Apex"
     is_ring_with_windows = config.context_parallel_size > 1 and config.window_size
     backend = learner.config.learner.attention_backend
     is_fused = learner.arch.fits_transformer_engine and not is_ring_with_windows and backend not in OWN_BACKENDS
@@ -198,10 +195,10 @@ def check_fast_paths(case, learner):
     has_heads = learner.mesh.cp_rank < config.num_attention_heads // learner.mesh.tp_size
     is_varlen = not is_fused and backend != "masked" and not learner.arch.sinks and has_heads
     assert bool(state.kernels["flash attention"]) == is_varlen, "fast paths: torch's FlashAttention"
+    assert config.gradient_accumulation_fusion == fused, "fast paths: fusions"
+    assert config.bias_activation_fusion == (fused and config.gated_linear_unit), "fast paths: fusions"
     if config.with_transformer_engine:
         assert state.kernels["attention"] and state.kernels["gemm"], "fast paths: Transformer Engine's layers"
-        assert config.gradient_accumulation_fusion == fused, "fast paths: fusions"
-        assert config.bias_activation_fusion == (fused and config.gated_linear_unit), "fast paths: fusions"
         grouped = any(
             name.endswith("experts.linear_fc1.weight0") for name, _ in learner.policy.module.named_parameters()
         )

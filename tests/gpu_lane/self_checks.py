@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import torch
 import transformer_engine_torch as extension
-from emulated_gpu import apex, fla, flash, nccl, runtime
+from emulated_gpu import fla, flash, nccl, runtime
 from emulated_gpu.replay import first_fault
 from emulated_gpu.te import gemm
 from lane_cases import Case
@@ -23,14 +23,14 @@ from megatron.core.tensor_parallel.random import CheckpointFunction, get_cuda_rn
 from megatron.core.transformer.mlp import MLP
 
 import megarl.config.attention
+from megarl.learner import megatron_patches
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
-from megarl.learner.modules import layers
 from megarl.learner.modules.experts import GroupedProduct
 from megarl.learner.trainable import Trainable
 from megarl.loop import self_check
 from megarl.models.family import read_hf_config
-from megarl.ops import kernels
+from megarl.ops import kernels, rotary
 from megarl.ops.linear import VocabularySlice
 from megarl.types import UserError
 
@@ -41,8 +41,6 @@ def check_itself(text, fault, folder, scratch):
     """Write to scratch/errors what the run would say, and each result of the gradient check."""
     signal.alarm(HANG_SECONDS)
     case, lines, results = Case(text), [], []
-    if "apex" in case.words:
-        apex.install()
     config = case.config(folder)
     mesh = Mesh(config.learner)
     if fault:
@@ -189,9 +187,9 @@ def with_backward_of(forward, other):
 
 def rope_turns_the_wrong_way(mesh):
     """In Transformer Engine's kernel, and in megarl's own layers, which the reference has too."""
-    backward, rotate = extension.fused_rope_backward, layers._rotate
+    backward, rotate = extension.fused_rope_backward, rotary.rotated_pair
     extension.fused_rope_backward = lambda gradient, angles, *rest: backward(gradient, -angles, *rest)
-    layers._rotate = lambda x, places, rates: with_backward_of(rotate(x, places, rates), rotate(x, -places, rates))
+    rotary.rotated_pair = lambda *tensors_and_direction: rotate(*tensors_and_direction[:4], False)
 
 
 def fused_rope_turns_the_wrong_way(mesh):
@@ -213,6 +211,32 @@ def silus_derivative_lacks_a_term(mesh):
         return wrong, None, None, None
 
     TritonSwiGLUFunction.backward = staticmethod(backward)
+
+
+def silus_gradient_ends_at_token_512(mesh):
+    def cut(result, *_):
+        result[0].flatten(0, -2)[512:] = 0
+        return result
+
+    change(TritonSwiGLUFunction, "backward", cut)
+
+
+def compiled_rope_turns_the_wrong_way(mesh):
+    rotary._compiled = lambda: lambda *tensors_and_direction: rotary.rotated_pair(*tensors_and_direction[:4], False)
+
+
+def fused_norm_drops_its_weights_gradient(mesh):
+    norm = torch.nn.functional.rms_norm
+
+    def wrong(x, shape, weight, eps):
+        return norm(x, shape, weight if x.dtype is torch.float32 else with_backward_of(weight, weight / 2), eps)
+
+    torch.nn.functional.rms_norm = wrong
+
+
+def accumulation_overwrites_the_gradient(mesh):
+    add_product = megatron_patches.add_product
+    megatron_patches.add_product = lambda total, *factors: add_product(total.zero_(), *factors)
 
 
 def mlps_get_the_previous_micro_batchs_gradient(mesh):

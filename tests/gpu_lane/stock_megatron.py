@@ -9,7 +9,6 @@ from functools import partial
 
 import torch
 import torch.distributed as dist
-from emulated_gpu import apex
 from emulated_gpu.device import host, launch
 from megatron.core.distributed import DistributedDataParallel, finalize_model_grads
 from megatron.core.extensions import transformer_engine
@@ -99,7 +98,6 @@ class Stock:
     """`loss`: native, or te, which Megatron-LM refuses by default as unstable."""
 
     def __init__(self, config, mesh, loss):
-        apex.install()
         moe_utils.te_general_gemm = transformer_engine.te_general_gemm
         moe_utils.fused_topk_with_score_function = lambda logits, topk, **_: TopK.apply(logits, topk)
         transformer_engine.te_parallel_cross_entropy = lambda *args, **_: TeCrossEntropy.apply(*args)

@@ -31,6 +31,7 @@ from megarl.learner.weights import global_name
 from megarl.recipes.published import SFT
 
 TOKENS = 256  # of a batch: a prompt and two responses
+_LONG_TOKENS = 4096  # of the micro-batch on which a GPU's layers are compared: kernels work in tiles
 _FIRST_CHANGE = 0.05  # of the loss, in nats, that the first step is to predict
 _SIZE_FACTOR, _MOST_SIZES = 4, 4  # from one step size to the next; the step sizes for one group and batch
 _LINEAR_NATS = 0.3  # steps grow until the tokens' log-probs change by this much, and then shrink
@@ -76,13 +77,11 @@ def check_gradient(learner: Learner, texts: Sequence[Sequence[int]]) -> Gradient
 
     Weights, optimizer and random state are left as they were; the gradient is cleared.
     """
-    check, learner = GradientCheck(), copy(learner)
-    # The first takes the head with the fused loss, and the second the head that computes the logits twice.
-    learner.recipe = SFT if is_per_token(learner.recipe) else SFT.model_copy(update={"ratio": "sequence_token"})
+    check = GradientCheck()
     groups = parameter_groups(learner.policy, learner.mesh)
     ratios: dict[str, list[list[Ratio]]] = {name: [] for name in groups}  # of each text
     missing: list[dict[str, Error]] = []  # likewise
-    with _for_the_check(learner), dithered(learner.policy, learner.mesh):
+    with trial_learner(learner) as learner, dithered(learner.policy, learner.mesh):
         for text in texts:
             loss = _Loss(learner, text)
             if not loss.is_finite:
@@ -97,7 +96,7 @@ def check_gradient(learner: Learner, texts: Sequence[Sequence[int]]) -> Gradient
         _confirm(check, "missing", iter(missing))
         _confirm(check, "reductions", (known_sum_errors(learner) for _ in texts))
         _confirm(check, "embedding", (embedding_errors(learner) for _ in texts))
-        _confirm(check, "layers", (layer_errors(learner, _minibatch(learner, text), sum(text)) for text in texts))
+        _confirm(check, "layers", (_layer_errors(learner, text) for text in texts))
         _confirm(check, "sums", (joint_gradient_errors(learner, _of_replica(learner, text)) for text in texts))
     for name, of_texts in ratios.items():
         gross = [tried for tried in of_texts if _shows_gross_error(tried)]
@@ -131,28 +130,47 @@ def _shows_gross_error(ratios: list[Ratio]) -> bool:
 
 
 @contextmanager
-def _for_the_check(learner: Learner) -> Iterator[None]:
-    """Turn off the routers' auxiliary loss, which is in the gradient but not in the loss. Keep the random state."""
+def trial_learner(learner: Learner) -> Iterator[Learner]:
+    """Provide the learner with SFT's loss, on the head that its recipe takes. The random state is kept.
+
+    The routers' auxiliary loss is off, since it is in the gradient but not in the loss.
+    """
+    learner = copy(learner)
+    # The first takes the head with the fused loss, and the second the head that computes the logits twice.
+    learner.recipe = SFT if is_per_token(learner.recipe) else SFT.model_copy(update={"ratio": "sequence_token"})
     config, tracker = learner.policy.module.config, get_cuda_rng_tracker()
     during: dict[str, Any] = {"router_aux_loss": 0.0, "moe_aux_loss_coeff": 0.0}
     before, random_states = {name: vars(config)[name] for name in during}, tracker.get_states()
     vars(config).update(during)
     try:
         with torch.random.fork_rng([learner.mesh.device] if learner.mesh.device.type == "cuda" else []):
-            yield
+            yield learner
     finally:
         vars(config).update(before)
         tracker.set_states(random_states)
         learner.policy.zero_grad()
 
 
-def _minibatch(learner: Learner, text: Sequence[int], shares_of_length: Sequence[float] = (1,)) -> RankMinibatch:
+def _layer_errors(learner: Learner, text: Sequence[int]) -> dict[str, Error]:
+    """Compare the layers on a long micro-batch, or on a short one on CPUs and where a GPU lacks the room."""
+    if learner.mesh.device.type == "cuda":
+        tokens = min(_LONG_TOKENS, learner.micro_batch_tokens)
+        pairs = _minibatch(learner, np.resize(text, tokens).tolist(), (1, 0.9), longest=tokens // 4)
+        joined = replace(pairs, micro_batches=[[0, 1, 2, 3]])
+        if tokens > TOKENS and (errors := layer_errors(learner, joined, sum(text))):
+            return errors
+    return layer_errors(learner, _minibatch(learner, text), sum(text))
+
+
+def _minibatch(
+    learner: Learner, text: Sequence[int], shares_of_length: Sequence[float] = (1,), longest: int = TOKENS // 2
+) -> RankMinibatch:
     """Return a micro-batch of a prompt and two responses for each share of the longest length.
 
     Neighbours have the advantages 1 and -1, in a random order. With equal ones, what all tokens have in common would
     dominate the gradient, and hide one that reaches the wrong tokens.
     """
-    longest = min(TOKENS // 2, learner.arch.max_position_embeddings, learner.config.learner.micro_batch_tokens)
+    longest = min(longest, learner.arch.max_position_embeddings, learner.micro_batch_tokens)
     ids, pairs = np.array(text), []
     for share in shares_of_length:
         length = max(int(share * longest), 2)

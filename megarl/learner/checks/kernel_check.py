@@ -44,8 +44,8 @@ _RECURRENT_SEGMENTS = ((133, -1), (2, -1), (2050, -1))
 _RECURRENT_TREE = ((300, -1), (1, 0), (2, 1), (290, 1), (70, 3), (3, 3), (40, 0), (2, -1), (1, 7), (5, 7))
 
 
-def fault_of(compare: Callable[[], Errors], tolerance: float = TOLERANCE) -> str | None:
-    """Run a comparison; return what is wrong with the kernel, or None."""
+def fault_of(compare: Callable[[], Errors], shares: list[float], tolerance: float = TOLERANCE) -> str | None:
+    """Run a comparison; return what is wrong with the kernel, or None. A pass adds error / limit to `shares`."""
     try:
         with torch.enable_grad():
             errors = compare()
@@ -56,6 +56,7 @@ def fault_of(compare: Callable[[], Errors], tolerance: float = TOLERANCE) -> str
     for name, size in errors:
         if not size <= tolerance:
             return f"its {name} differs from torch's in fp32 by {size:.0%}"
+    shares.append(max(size for _, size in errors) / tolerance)
     return None
 
 

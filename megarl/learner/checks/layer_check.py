@@ -33,6 +33,7 @@ from megarl.learner.modules.lora import add_adapters
 from megarl.learner.weights import named_weights
 from megarl.models.family import read_hf_config
 from megarl.runtime.libraries.patches import patched
+from megarl.runtime.memory import has_room_for
 from megarl.runtime.phases import report_progress
 
 LIMIT, LOOSE_LIMIT = 0.05, 0.1  # of a relative error; the second in FP8, in recurrent layers, and for vectors
@@ -42,6 +43,7 @@ _INPUT_SCALE = 0.1  # small, so that the residual connection doesn't hide what t
 _NEGLIGIBLE = 1e-4  # of the input's gradient: a weight's gradient below this may be rounding error alone
 _STEP, _DIRECTIONS = 1e-3, 3  # of the finite differences; the step is relative to each tensor's values
 _BYTES = {True: 18, False: 10}  # that the reference takes for a parameter, by whether it is trained
+_ACTIVATION_BYTES = 16  # in fp32: a value, its copy with rounding noise, and the gradients of both
 _DECAYS = ("A_log", "dt_bias")  # kernels get their gradients as differences of rounded sums; see kernel_check.py
 _GEMMS = ("ColumnParallelLinear", "RowParallelLinear", "ReplicatedLinear", "GroupedExperts")
 
@@ -70,7 +72,8 @@ def layer_errors(learner: Learner, minibatch: RankMinibatch, seed: int) -> dict[
             shapes = tuple(param.shape for param in layer.parameters())
             layers.setdefault((learner.arch.attention_of(layer.layer_number - 1), shapes), layer)
             places[layer] = place, index
-    if not all(mesh.gather(all(map(_has_room, layers.values())))):
+    has_room = all(has_room_for(_reference_bytes(learner, layer, minibatch)) for layer in layers.values())
+    if not all(mesh.gather(has_room)):
         return {}
     calls: dict[Any, dict[str, Any]] = {}
 
@@ -132,15 +135,13 @@ def embedding_errors(learner: Learner) -> dict[str, Error]:
     return {"embedding": Error(size, LIMIT, f"the embedding's gradient differs from the known one by {size:.0%}")}
 
 
-def _has_room(layer: Any) -> bool:
-    """An OOM among collectives can't be recovered from, so try to allocate what the reference will take."""
-    weights = [*layer.parameters()]
-    size = sum(weight.numel() * _BYTES[weight.requires_grad] for weight in weights)
-    try:
-        torch.empty(size, dtype=torch.uint8, device=weights[0].device)
-    except torch.OutOfMemoryError:
-        return False
-    return True
+def _reference_bytes(learner: Learner, layer: Any, minibatch: RankMinibatch) -> int:
+    """Return what a layer's reference takes: its weights, and its activations with whole matrices of attention."""
+    weights = sum(weight.numel() * _BYTES[weight.requires_grad] for weight in layer.parameters())
+    lengths = minibatch.batch.lengths
+    scores = learner.arch.num_attention_heads * int(lengths.max())
+    per_token = sum(learner.arch.layer_activations(layer.layer_number - 1, local=True)) + scores
+    return weights + _ACTIVATION_BYTES * int(lengths.sum()) * per_token // learner.mesh.tp_size
 
 
 class _FixedChoice:

@@ -42,6 +42,7 @@ class SafeKernels:
         self.learner = config.learner  # with the attention_backend that models are built with
         self.no_sharing_reason: str | None = None
         self.replacements: list[str] = []  # a line for each kernel that has been replaced
+        self.shares: list[float] = []  # of their limits, that this rank's passed comparisons have reached
         self._precision, self._recipe, self._mesh = config.model.precision, recipe, mesh
         self._temperature = temperature
         self._accepted: list[Architecture] = []
@@ -88,7 +89,7 @@ class SafeKernels:
             partial(attention_errors, layers[shape].self_attention, shape, layout, self._mesh) for shape in layers
         ]
         kernel = _ATTENTION_NAMES[_attention_kernel(stage, arch)].format(layout)
-        return self._first_fault(kernel, [partial(fault_of, trial) for trial in trials])
+        return self._first_fault(kernel, [partial(fault_of, trial, self.shares) for trial in trials])
 
     def _replace_attention(self, fault: str, kernel: str, hf_config: Any) -> None:
         if kernel == "masked" or self._precision == "fp8":
@@ -106,14 +107,14 @@ class SafeKernels:
     def _recurrent_checks(self, stage: Stage, layout: str) -> list[Callable[[], str | None]]:
         mixers = [layer.self_attention for layer in stage.layers if hasattr(layer.self_attention, "kernel_trials")]
         trials = [partial(recurrent_errors, mixer, layout, self._mesh.device) for mixer in mixers[:1]]
-        return [partial(fault_of, trial, RECURRENT_TOLERANCE) for trial in trials]
+        return [partial(fault_of, trial, self.shares, RECURRENT_TOLERANCE) for trial in trials]
 
     def _check_loss(self, stage: Stage, arch: Architecture) -> None:
         columns = arch.padded_vocab_size(self._mesh.tp_size) // self._mesh.tp_size
         options = token_rule(self._recipe), arch.logit_soft_cap, self._temperature, stage.config.params_dtype
         trial = partial(loss_errors, columns, *options, self._mesh.device)
         self._fall_back_on_torch(
-            "loss", "the fused loss", [partial(fault_of, trial)] if self._mesh.is_last_stage else []
+            "loss", "the fused loss", [partial(fault_of, trial, self.shares)] if self._mesh.is_last_stage else []
         )
 
     def _fall_back_on_torch(self, kind: Any, kernel: str, checks: Sequence[Callable[[], str | None]]) -> None:

@@ -38,7 +38,18 @@ TARGETS = {
     # Megatron: every run.
     "_grad_accum_fusion_available": megatron(
         "tensor_parallel.layers",
-        uses=(("ColumnParallelLinear.__init__", "not _grad_accum_fusion_available"),),
+        uses=(
+            ("ColumnParallelLinear.__init__", "not _grad_accum_fusion_available"),
+            (
+                "LinearWithGradAccumulationAndAsyncCommunication.backward",
+                "fused_weight_gradient_mlp_cuda.wgrad_gemm_accum_fp32(total_input, grad_output, weight.main_grad)",
+            ),
+        ),
+        always=True,
+    ),
+    "l2_norm_impl": megatron(
+        "optimizer.clip_grads",
+        uses=(("get_grad_norm_fp32", "l2_norm_impl, dummy_overflow_buf, [grads_for_norm], False"),),
         always=True,
     ),
     "DistributedDataParallel._make_backward_post_hook": megatron(
@@ -263,17 +274,25 @@ TARGETS = {
         "ssm.utils", "orig_sh_ten, split_sections, split_names, split_dim", always=True
     ),
     # vLLM: every run.
-    "LogprobsProcessor._update_sample_logprobs": vllm(
-        "v1.engine.logprobs",
-        "self, logprobs_lists",
-        (("LogprobsProcessor.update_from_output", "self._update_sample_logprobs("),),
-        always=True,
-    ),
-    "RequestState.logprobs_processor": vllm(
+    "OutputProcessor.process_outputs": vllm(
         "v1.engine.output_processor",
-        uses=(("OutputProcessor.process_outputs", "req_state.logprobs_processor.update_from_output("),),
+        uses=(
+            ("v1.engine.llm_engine:LLMEngine.step", "self.output_processor.process_outputs(outputs.outputs,"),
+            (
+                "v1.engine.logprobs:LogprobsProcessor.update_from_output",
+                "if output.new_logprobs is not None OR if packed_logprobs is not None",
+            ),
+        ),
         always=True,
     ),
+    "_topk_log_softmax_kernel": vllm(
+        "v1.worker.gpu.sample.logprob",
+        "output_ptr, logits_ptr, logits_stride, topk_ids_ptr, topk_ids_stride, topk, vocab_size, BLOCK_SIZE, "
+        "TOPK_BLOCK_SIZE",
+        (("compute_token_logprobs", "vocab_size, BLOCK_SIZE=1024"),),
+    ),
+    "_ranks_kernel": vllm("v1.worker.gpu.sample.logprob", uses=(("compute_topk_scores", "_ranks_kernel["),)),
+    "Worker.sleep": vllm("v1.worker.gpu_worker", "self, level"),
     "Attention.process_weights_after_loading": vllm(
         "model_executor.layers.attention.attention", "self, act_dtype?", always=True
     ),
@@ -491,6 +510,7 @@ TARGETS = {
         "planner.resolve_data",
     ),
     "_set_pg_timeout": torch("distributed.distributed_c10d", "def _set_pg_timeout("),
+    "_dynamo.maybe_mark_dynamic": torch("_dynamo.decorators", "def maybe_mark_dynamic("),
     "_world": torch("distributed.distributed_c10d", "_world = _World()", "def pg_map("),
     "_pickler": torch("distributed.distributed_c10d", "_pickler = pickle.Pickler", "_pickler(f).dump("),
     "_unpickler": torch("distributed.distributed_c10d", "_unpickler = pickle.Unpickler", "_unpickler(io.BytesIO("),
