@@ -29,6 +29,8 @@ class TokenLogprobs:
     def add(self, ids: np.ndarray, logprobs: np.ndarray) -> None:
         """Take vLLM's [new tokens, columns]: the sampled token, then the likeliest, as many as any request wants."""
         if not self._listed:
+            if len(logprobs) == 1:  # as in every step without drafts, where a slice would take most of the time
+                return self._logprobs.append(logprobs.item(0))
             return self._logprobs.extend(logprobs[:, 0].tolist())
         for row in range(len(ids)):
             # The likeliest come first, so only the columns up to the first -inf are copied.

@@ -4,8 +4,7 @@ import math
 import os
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import asdict, fields
-from functools import cache
+from dataclasses import asdict
 from heapq import heappop, heappush
 from typing import Any
 
@@ -20,6 +19,7 @@ from megarl.rollout.engines.messages import NO_STEP, Refused, Request, Response,
 from megarl.rollout.engines.usage import Usage
 from megarl.rollout.engines.vllm_grammars import Grammars
 from megarl.rollout.engines.vllm_images import ImageInputs
+from megarl.rollout.engines.vllm_outputs import Generated, StepOutputs
 from megarl.rollout.engines.vllm_process import (
     import_vllm,
     tokenizer_options,
@@ -27,7 +27,6 @@ from megarl.rollout.engines.vllm_process import (
 )
 from megarl.rollout.engines.vllm_releases import release_options
 from megarl.rollout.weight_sync.transfer import DamagedWeights, SyncFailure, WeightTransferError, listed
-from megarl.runtime.libraries.patches import expect, patch
 from megarl.runtime.phases import phase
 
 FULL_CACHE = 0.9  # if this fraction of the KV cache is in use, waiting requests are assumed to wait for cache space
@@ -69,7 +68,7 @@ class Engine:
         self.cache_tokens: int = (kv_cache.kv_cache_size_tokens or 0) if kv_cache.enable_prefix_caching else 0
         # By request number, for each response in progress: vLLM's request and megarl's request.
         self._scheduled: dict[int, tuple[Any, Request]] = {}
-        self._logprobs: dict[int, TokenLogprobs] = {}  # by request number, for each response in progress
+        self._outputs = StepOutputs(self.llm.llm_engine.output_processor)
         # By vLLM's request id: interruptions by weight syncs and sleep, which vLLM counts as preemptions.
         self._interruptions = Counter[str]()
         self.llm.collective_rpc("prepare_sync", args=(asdict(manifest),))
@@ -218,8 +217,9 @@ class Engine:
         running = numbers & self._running.keys()
         self.llm.llm_engine.abort_request([str(number) for number in running])
         for number in running:
-            del self._running[number], self._logprobs[number]
+            del self._running[number]
             scheduled, _ = self._scheduled.pop(number)
+            self._outputs.remove(scheduled.request_id)
             del self._interruptions[scheduled.request_id]
             if self._grammars:
                 self._grammars.take(scheduled)
@@ -305,8 +305,8 @@ class Engine:
         # Whatever can refuse the request comes first: once vLLM has it, the engine must track it.
         reasoner = self._grammars.new_reasoner(request.grammar) if request.grammar and self._grammars else None
         internal_id = self.llm.llm_engine.add_request(str(number), prompt, params, lora_request=self._adapter)
-        state = self.llm.llm_engine.output_processor.request_states[internal_id]
-        self._logprobs[number] = _redirect_logprobs(state, TokenLogprobs(top_logprobs))
+        is_processed_by_token = bool(sampling.stop) or self._captures_routes
+        self._outputs.add(internal_id, Generated(TokenLogprobs(top_logprobs), is_processed_by_token))
         scheduled = self._core.scheduler.requests[internal_id]
         self._scheduled[number] = scheduled, request
         if request.grammar and self._grammars:
@@ -340,9 +340,8 @@ class Engine:
 
     def _tokens(self, number: int) -> int:
         """Return the number of tokens generated so far for the response in progress with this request number."""
-        processor: Any = self.llm.llm_engine.output_processor
-        (internal_id,) = processor.external_req_ids[str(number)]
-        return processor.request_states[internal_id].detokenizer.num_output_tokens()
+        scheduled, _ = self._scheduled[number]
+        return self._outputs.tokens(scheduled.request_id)
 
     def _response(self, output: Any) -> Response:
         """Convert vLLM's output for a finished request to a Response, record its usage, and stop tracking the request.
@@ -351,20 +350,22 @@ class Engine:
         """
         number = int(output.request_id)
         completion = output.outputs[0]
-        token_count = len(completion.token_ids)
+        scheduled, request = self._scheduled.pop(number)
+        generated = self._outputs.remove(scheduled.request_id)
+        # vLLM has dropped the drafts that were accepted after a stop string.
+        token_ids = completion.token_ids if generated.is_processed_by_token else generated.token_ids
+        token_count = len(token_ids)
         versions = np.empty(token_count, np.int32)
         for first_token, version in self._running.pop(number):
             versions[first_token:] = version
-        scheduled, request = self._scheduled.pop(number)
         self._record_usage(output, scheduled, request)
         masks = self._grammars.take(scheduled, token_count) if self._grammars else {}
         if request.grammar and completion.finish_reason == "error":  # vLLM has logged why it can't apply the grammar
-            del self._logprobs[number]
             return Response(versions[:0], np.zeros(0, np.float32), "error", versions[:0])
         return Response(
             **masks,
-            token_ids=np.array(completion.token_ids, dtype=np.int32),
-            **self._logprobs.pop(number).arrays(token_count),
+            token_ids=np.array(token_ids, dtype=np.int32),
+            **generated.logprobs.arrays(token_count),
             finish_reason=completion.finish_reason,
             weight_versions=versions,
             routes=routed_experts_of(request, completion)
@@ -387,36 +388,6 @@ class Engine:
         for accepted, steps in enumerate(getattr(scheduled.spec_decode_metrics, "histogram", ())):
             self._usage.drafts += steps
             self._usage.accepted += steps * accepted
-
-
-def _redirect_logprobs(state: Any, collector: TokenLogprobs) -> TokenLogprobs:
-    """Patch vLLM's state of a request to pass raw log-prob arrays to `collector`, and return `collector`.
-
-    vLLM's own LogprobsProcessor creates an object for every listed token, and with stop strings it decodes each token a
-    second time.
-    """
-    processor = state.logprobs_processor
-    bare = _bare_processor_class()(**{field.name: getattr(processor, field.name) for field in fields(processor)})
-    bare.collector = collector
-    patch(state, "RequestState.logprobs_processor", bare)
-    return collector
-
-
-@cache
-def _bare_processor_class() -> Any:
-    """Return a subclass of vLLM's LogprobsProcessor that only passes sampled log-prob arrays to its `collector`."""
-    from vllm.v1.engine.logprobs import LogprobsProcessor
-
-    expect("LogprobsProcessor._update_sample_logprobs")
-
-    class BareLogprobsProcessor(LogprobsProcessor):
-        collector: TokenLogprobs
-
-        def _update_sample_logprobs(self, logprobs_lists: Any) -> None:
-            """Pass the new tokens' arrays of token ids and log-probs to the collector, unprocessed."""
-            self.collector.add(logprobs_lists.logprob_token_ids, logprobs_lists.logprobs)
-
-    return BareLogprobsProcessor
 
 
 def routed_experts_of(request: Request, completion: Any) -> np.ndarray:

@@ -14,6 +14,7 @@ from megarl.models.weights import Manifest
 from megarl.rollout.engines.latent_attention import correct_latent_attention
 from megarl.rollout.engines.speculation import DrafterBackup, with_head
 from megarl.rollout.engines.vllm_decode_context import always_read_cache
+from megarl.rollout.engines.vllm_gpu_worker import shorten_logprob_kernels, sleep_beside_other_programs
 from megarl.rollout.engines.vllm_releases import find_graphs_for_all_drafts
 from megarl.rollout.engines.vllm_sealing import seal_engine
 from megarl.rollout.weight_sync.receiver import Assignment, Receiver
@@ -42,6 +43,8 @@ if current_platform.is_cpu():
     torch.nn.modules.module.register_module_module_registration_hook(keep_convolution_unpacked)
 else:
     find_graphs_for_all_drafts()
+    shorten_logprob_kernels()
+    sleep_beside_other_programs()
     for drafter_class in ("Qwen3DSparkModel", "Gemma4DSparkModel"):
         ModelRegistry.register_model(drafter_class, f"megarl.rollout.engines.vllm_dspark:{drafter_class}")
 
