@@ -37,13 +37,11 @@ learner:
   world_size: 128
   tensor_model_parallel_size: 8
   pipeline_model_parallel_size: 2
-  micro_batch_tokens: 22528
   offload: all
 rollout:
   engines: 16
   tensor_parallel_size: 8
   max_response_tokens: 20480
-  gpu_memory_utilization: 0.8
 eval:
   samples_per_prompt: 32
   temperature: 1.0

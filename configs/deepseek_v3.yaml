@@ -29,7 +29,6 @@ learner:
   pipeline_model_parallel_size: 32 # a stage on each node: experts' tokens and gradients don't cross the network
   expert_model_parallel_size: 8
   expert_tensor_parallel_size: 1
-  micro_batch_tokens: 17408
   recompute: full
   offload: all
   precision_aware_optimizer: true
@@ -40,4 +39,3 @@ rollout:
   decode_context_parallel_size: auto # 8: each GPU of a node caches an eighth of the tokens
   nodes_per_engine: 4
   max_response_tokens: 16384
-  gpu_memory_utilization: 0.7

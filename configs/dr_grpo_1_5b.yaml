@@ -27,11 +27,9 @@ optim:
   weight_decay: 0
 learner:
   world_size: 8
-  micro_batch_tokens: 8192
 rollout:
   engines: 8
   max_response_tokens: 3000
-  gpu_memory_utilization: 0.65
 eval:
   samples_per_prompt: 1
   temperature: 0

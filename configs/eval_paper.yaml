@@ -13,5 +13,3 @@ model:
 data:
   train: data/numina.jsonl # not read by eval
   eval: [math500, minerva, olympiadbench]
-rollout:
-  max_sequences: 256

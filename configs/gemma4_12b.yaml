@@ -24,13 +24,11 @@ optim:
 learner:
   world_size: 8
   tensor_model_parallel_size: 4
-  micro_batch_tokens: 9216
   recompute: selective
   offload: all
 rollout:
   engines: 4
   tensor_parallel_size: 2
   max_response_tokens: 8192
-  gpu_memory_utilization: 0.85
 eval:
   max_response_tokens: 16384 # responses to AIME are longer than those in training

@@ -33,11 +33,9 @@ optim:
   weight_decay: 0.1
 learner:
   world_size: 32
-  micro_batch_tokens: 16384
 rollout:
   engines: 32
   max_response_tokens: 15360
-  gpu_memory_utilization: 0.65
 eval:
   samples_per_prompt: 32
   temperature: 0.7

@@ -18,8 +18,6 @@ data:
 recipe: reinforce_rej
 learner:
   world_size: 8
-  micro_batch_tokens: 8192
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   engines: 8
-  gpu_memory_utilization: 0.5

@@ -29,11 +29,9 @@ learner:
   tensor_model_parallel_size: 2
   expert_model_parallel_size: 8
   expert_tensor_parallel_size: 1
-  micro_batch_tokens: 8192
   recompute: none # without tensor parallelism, use selective
   offload: optimizer
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   engines: 8
   max_response_tokens: 3072 # the model has 8,192 positions
-  gpu_memory_utilization: 0.7

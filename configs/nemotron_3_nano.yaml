@@ -28,7 +28,6 @@ learner:
   tensor_model_parallel_size: 2
   expert_model_parallel_size: 8
   expert_tensor_parallel_size: 1
-  micro_batch_tokens: 9216
   recompute: selective
   offload: optimizer
   fp8_recipe: blockwise # model.precision=fp8 turns it on; for its weight copies, add learner.recompute=full
@@ -36,6 +35,5 @@ rollout:
   engines: 8
   tensor_parallel_size: 4
   max_response_tokens: 8192
-  gpu_memory_utilization: 0.6
 eval:
   max_response_tokens: 16384 # responses to AIME are longer than those in training

@@ -23,12 +23,9 @@ optim:
   lr: 1.0e-6
 learner:
   world_size: 1
-  micro_batch_tokens: 4096
 rollout:
   engines: 1
   max_response_tokens: 512
-  max_sequences: 512
-  gpu_memory_utilization: 0.3
 eval:
   samples_per_prompt: 1
   temperature: 0

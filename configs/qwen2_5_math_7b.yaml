@@ -17,10 +17,7 @@ recipe: reinforce_rej
 learner:
   world_size: 8
   tensor_model_parallel_size: 2
-  micro_batch_tokens: 8192
   offload: optimizer
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   engines: 8
-  max_sequences: 512 # an engine's whole share of a step
-  gpu_memory_utilization: 0.65

@@ -29,7 +29,6 @@ learner:
   virtual_pipeline_model_parallel_size: 2
   expert_model_parallel_size: 8
   expert_tensor_parallel_size: 1
-  micro_batch_tokens: 9216
   recompute: full
   offload: all
   fp8_recipe: blockwise # model.precision=fp8 turns it on; for its weight copies, add learner.pipeline_model_parallel_size=16
@@ -39,6 +38,5 @@ rollout:
   decode_context_parallel_size: auto # 4: the GPUs that share a key-value head each cache a quarter of its tokens
   nodes_per_engine: 2
   max_response_tokens: 8192
-  gpu_memory_utilization: 0.72
 eval:
   max_response_tokens: 16384 # responses to AIME are longer than those in training

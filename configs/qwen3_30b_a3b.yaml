@@ -30,15 +30,12 @@ learner:
   pipeline_model_parallel_size: 2 # a stage on each node: experts' gradients don't cross the network
   expert_model_parallel_size: 8
   expert_tensor_parallel_size: 1
-  micro_batch_tokens: 9216
   recompute: selective
   offload: optimizer
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   engines: 4
   tensor_parallel_size: 4 # one key-value head on each GPU; change it together with engines
-  max_sequences: 512
   max_response_tokens: 8192
-  gpu_memory_utilization: 0.69
 eval:
   max_response_tokens: 16384 # responses to AIME are longer than those in training

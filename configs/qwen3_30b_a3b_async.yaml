@@ -36,14 +36,12 @@ learner:
   world_size: 16
   pipeline_model_parallel_size: 4 # a stage on each node: experts' tokens don't cross the network
   expert_model_parallel_size: 4
-  micro_batch_tokens: 17408
   recompute: full
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   placement: disaggregated
   engines: 4
   tensor_parallel_size: 4 # one key-value head on each GPU; NeMo-RL has 8 engines of 2
-  max_sequences: 512
   weight_update: in_flight
   max_response_tokens: 16384 # room to think; NeMo-RL's benchmark allows 4,096
 eval:

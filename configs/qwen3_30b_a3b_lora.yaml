@@ -28,7 +28,6 @@ learner:
   tensor_model_parallel_size: 2
   expert_model_parallel_size: 8
   expert_tensor_parallel_size: 1
-  micro_batch_tokens: 9216
   offload: all
   fp8_recipe: blockwise # model.precision=fp8 turns it on
   lora:
@@ -39,8 +38,6 @@ learner:
 rollout:
   engines: 2
   tensor_parallel_size: 4 # one key-value head on each GPU; change it together with engines
-  max_sequences: 512
   max_response_tokens: 8192
-  gpu_memory_utilization: 0.75
 eval:
   max_response_tokens: 16384 # responses to AIME are longer than those in training

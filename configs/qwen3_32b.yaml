@@ -28,13 +28,11 @@ learner:
   world_size: 32
   tensor_model_parallel_size: 4
   pipeline_model_parallel_size: 4
-  micro_batch_tokens: 9216
   offload: optimizer
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   engines: 8
   tensor_parallel_size: 4
   max_response_tokens: 8192
-  gpu_memory_utilization: 0.75
 eval:
   max_response_tokens: 16384 # responses to AIME are longer than those in training

@@ -25,7 +25,6 @@ optim:
 learner:
   world_size: 8
   tensor_model_parallel_size: 4
-  micro_batch_tokens: 9216
   offload: all
   fp8_recipe: blockwise # model.precision=fp8 turns it on; for its weight copies, add learner.recompute=selective
   lora: {rank: 32, alpha: 32}
@@ -33,6 +32,5 @@ rollout:
   engines: 2
   tensor_parallel_size: 4
   max_response_tokens: 8192
-  gpu_memory_utilization: 0.85
 eval:
   max_response_tokens: 16384 # responses to AIME are longer than those in training

@@ -24,13 +24,10 @@ optim:
 learner:
   world_size: 8
   tensor_model_parallel_size: 2
-  micro_batch_tokens: 20480
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   engines: 2
   tensor_parallel_size: 4 # fewer copies of the weights, and a faster tail; change it together with engines
-  max_sequences: 512
   max_response_tokens: 16384
-  gpu_memory_utilization: 0.63
 eval:
   max_response_tokens: 32768 # its thinking on AIME24 averages 15,000 tokens

@@ -36,11 +36,9 @@ optim:
 learner:
   world_size: 8
   tensor_model_parallel_size: 2
-  micro_batch_tokens: 26624
   fp8_recipe: blockwise # model.precision=fp8 turns it on
   lora: {rank: 32, alpha: 32}
 rollout:
   engines: 2
   tensor_parallel_size: 4 # fewer copies of the weights, and a faster tail; change it together with engines
   max_response_tokens: 24576
-  gpu_memory_utilization: 0.8

@@ -24,9 +24,7 @@ optim:
 learner:
   world_size: 8
   tensor_model_parallel_size: 2
-  micro_batch_tokens: 17408
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   engines: 8
   max_response_tokens: 16384
-  gpu_memory_utilization: 0.64

@@ -42,13 +42,11 @@ optim:
 learner:
   world_size: 8
   tensor_model_parallel_size: 4
-  micro_batch_tokens: 69632
   recompute: selective
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   engines: 8
   weight_update: carry_over
   max_response_tokens: 65536 # of a whole episode, with its commands' output
-  gpu_memory_utilization: 0.64
 eval:
   samples_per_prompt: 4

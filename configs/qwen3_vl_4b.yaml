@@ -25,10 +25,8 @@ optim:
 learner:
   world_size: 8
   tensor_model_parallel_size: 2
-  micro_batch_tokens: 16384
   offload: optimizer
 rollout:
   engines: 4
   tensor_parallel_size: 2
   max_response_tokens: 4096
-  gpu_memory_utilization: 0.8

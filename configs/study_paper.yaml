@@ -31,7 +31,5 @@ reward:
 learner:
   world_size: 8
   tensor_model_parallel_size: 2
-  micro_batch_tokens: 8192
 rollout:
   engines: 8
-  gpu_memory_utilization: 0.36

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 import torch
 
+from megarl.config.combined import USUAL_MICRO_BATCH_TOKENS
 from megarl.config.learner import LearnerConfig
 from megarl.models.architecture import Architecture
 from megarl.ops import implementation
@@ -104,7 +105,8 @@ def check_deterministic(arch: Architecture, learner: LearnerConfig, kernels: Ker
     is_by_cudnn = learner.attention_backend not in ("flash", "unfused") and kernels.capability[0] >= 9
     if not (kernels.deterministic and kernels.cudnn < 92500 and is_by_cudnn and learner.packing):
         return
-    tokens = max(1024, 1 << (learner.micro_batch_tokens // learner.context_parallel_size - 1).bit_length())
+    most = learner.micro_batch_tokens or USUAL_MICRO_BATCH_TOKENS
+    tokens = max(1024, 1 << (most // learner.context_parallel_size - 1).bit_length())
     if (needed := 2 * 32 * arch.num_attention_heads // learner.tensor_model_parallel_size * tokens**2) > gpu_bytes / 10:
         raise UserError(
             f"deterministic attention needs {needed / 2**30:,.0f} GiB of workspace with this cuDNN; unset "

@@ -46,7 +46,7 @@ def contradictions(config: Sections) -> Iterator[str]:
         yield (f"recipe.overlong_cache_tokens={cache} is more than rollout.max_response_tokens={limit}; use less")
     yield from _tasks(config)
     sequences = 2 if recipe.objective == "dpo" else 1  # number of sequences that must share a micro-batch
-    tokens, least = config.learner.micro_batch_tokens, config.least_micro_batch_tokens
+    tokens, least = config.micro_batch_tokens, config.least_micro_batch_tokens
     if tokens < least == -(-config.max_teacher_tokens // 2) and least > sequences * config.max_trained_tokens:
         yield (
             f"learner.micro_batch_tokens={tokens} is less than half of the teacher's longest sequence, "
@@ -85,7 +85,8 @@ def contradictions(config: Sections) -> Iterator[str]:
     yield from _stale(config)
     yield from _replayed(config)
     yield from _engines(config)
-    if config.learner.offload != "none" and not config.engines_sleep:
+    yield from _sleep(config)
+    if config.learner.offload != "none" and not config.can_sleep:
         cause = f"schedule.max_staleness={config.schedule.max_staleness}"
         fix = "rollout.weight_update=carry_over, or learner.offload=none"
         if config.rollout.placement != "colocated":
@@ -237,6 +238,16 @@ def _replayed(config: Sections) -> Iterator[str]:
         key = "rollout.routing_replay" if by_engine else "learner.replay_routes"
         other, fix = ("recompute=selective", "recompute=full") if learner.packing else ("packing=false", "packing=true")
         yield f"{key}=true is incompatible with learner.{other}; use learner.{fix}"
+
+
+def _sleep(config: Sections) -> Iterator[str]:
+    if config.rollout.sleep and not config.can_sleep:
+        yield "rollout.sleep=true is for colocated engines that are idle during updates, and these are not; use null"
+    if config.rollout.sleep is False and config.can_sleep:
+        if config.carries_over:
+            yield "rollout.sleep=false, but under rollout.weight_update=carry_over engines pause by sleeping; use null"
+        elif config.learner.offload != "none":
+            yield f"rollout.sleep=false, but learner.offload={config.learner.offload} needs sleeping engines; use null"
 
 
 def _engines(config: Sections) -> Iterator[str]:

@@ -90,8 +90,11 @@ class LearnerConfig(Section):
         None, ge=1, description="threads of each rank; null: OMP_NUM_THREADS, which the launcher sets"
     )
     packing: Changeable[bool] = Field(True, description="pack sequences without padding; false: pad each micro-batch")
-    micro_batch_tokens: Changeable[int] = Field(
-        16384, ge=1, description="token limit of a micro-batch, padding included"
+    micro_batch_tokens: Changeable[int | None] = Field(
+        None,
+        ge=1,
+        description="token limit of a micro-batch, padding included; null: chosen for the GPU, and on CPUs 16384 or "
+        "the longest sequence",
     )
     share_prompts: Changeable[Literal["auto", True, False]] = Field(
         "auto",

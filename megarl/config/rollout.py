@@ -32,7 +32,7 @@ class RolloutConfig(Section):
     )
     placement: Runtime[Literal["colocated", "disaggregated", "ray"]] = Field(
         "colocated",
-        description="where engines run; colocated: on the ranks' GPUs, asleep while the learner works (with "
+        description="where engines run; colocated: on the ranks' GPUs, idle while the learner works (with "
         "schedule.max_staleness, only under weight_update=carry_over); disaggregated: on other GPUs of these nodes; "
         "ray: on the nodes of a Ray cluster (RAY_ADDRESS)",
     )
@@ -103,9 +103,20 @@ class RolloutConfig(Section):
     stop: list[Annotated[str, Field(min_length=1)]] = Field(
         [], description="stop strings, also in evaluations; the response keeps the token that completes one"
     )
-    max_sequences: Changeable[int] = Field(256, ge=1, description="sequences that an engine decodes at a time")
+    max_sequences: Changeable[int | None] = Field(
+        None, ge=1, description="sequences that an engine decodes at a time; null: chosen for the GPU, and 256 on CPUs"
+    )
     gpu_memory_utilization: Runtime[float | None] = Field(
-        None, gt=0, lt=1, description="share of a GPU's memory per engine; null: 0.4 if colocated, else 0.9 (GPU only)"
+        None,
+        gt=0,
+        lt=1,
+        description="share of a GPU's memory per engine; null: what its responses can use, as far as the learner "
+        "leaves room (GPU only)",
+    )
+    sleep: Runtime[bool | None] = Field(
+        None,
+        description="whether colocated engines free their memory while the learner works; null: unless the GPU has "
+        "room for both",
     )
     enforce_eager: Runtime[bool] = Field(
         False, description="disable CUDA graphs: ready up to a minute sooner, slower to generate (GPU only)"

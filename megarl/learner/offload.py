@@ -70,7 +70,8 @@ class Offload:
             lent.storage.resize_(0)
         freed = before - torch.cuda.memory_allocated()
         assert freed >= sum(lent.size for lent in self._lent if lent.storage.device.type == "cuda"), "memory not freed"
-        torch.cuda.empty_cache()  # or torch would cache the memory, which no other process could use
+        if self._lent:
+            torch.cuda.empty_cache()  # or torch would cache the memory, which no other process could use
 
     def _take_back(self) -> None:
         for lent in self._lent:

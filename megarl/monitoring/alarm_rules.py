@@ -314,7 +314,7 @@ ALARMS = (
         recent,
         "{value:.0%} of the responses are truncated",
         "They end before their answer and count as wrong, so the reward depends on length as well as on correctness.",
-        "Raise rollout.max_response_tokens, and learner.micro_batch_tokens with it, or mask them out of the loss with "
+        "Raise rollout.max_response_tokens, or mask them out of the loss with "
         f"recipe.overlong=mask, {_STAGE}. If wrong responses have grown longer under Reinforce, use grpo, or "
         "recipe.aggregation=token_mean, which doesn't favour them.",
         above=0.2,

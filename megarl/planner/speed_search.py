@@ -17,6 +17,7 @@ from megarl.planner.search import (
     rank_counts,
     refusal_of,
     with_engines,
+    with_planned_sizes,
 )
 from megarl.planner.speed_settings import (
     SPEED_SETTINGS,
@@ -60,7 +61,7 @@ class SpeedSearch:
         with_best_engines = self.proposal(())
         if not with_best_engines or self._seconds(with_best_engines.layout) > WORTHWHILE * self._seconds(first):
             self._start = first
-        run = Run(self._start.config, arch, gpu.capability)
+        run = Run(self._start.unsized, arch, gpu.capability)
         self.settings = [setting for setting in SPEED_SETTINGS if setting.suits(run)]
 
     def proposals(self) -> dict[Effect, Proposal]:
@@ -88,7 +89,7 @@ class SpeedSearch:
     def proposal(self, settings: Sequence[SpeedSetting]) -> Proposal | None:
         """Return these settings with the same engines, or with clearly faster ones; None if a run would refuse all."""
         try:
-            config = with_overrides(self._start.config, overrides_of(settings, self._config))
+            config = with_overrides(self._start.unsized, overrides_of(settings, self._config))
         except UserError:
             return None
         same = self._as_it_is(config)
@@ -128,10 +129,11 @@ class SpeedSearch:
             return None
         with suppress(UserError):
             check_sizes(config, arch)
-            memory = planned_budget(config, arch, self._gpu)
-            if refusal_of(config, memory) is None:
-                seconds = compute_seconds(config, arch, memory, ranks, self._gpu, self._lengths)
-                return Layout(config, memory, seconds, None)
+            sized = with_planned_sizes(config, arch, self._gpu)
+            memory = planned_budget(sized, arch, self._gpu)
+            if refusal_of(sized, memory) is None:
+                seconds = compute_seconds(sized, arch, memory, ranks, self._gpu, self._lengths)
+                return Layout(sized, config, memory, seconds, None)
         return None
 
     def _of(self, effect: Effect) -> list[SpeedSetting]:

@@ -45,7 +45,8 @@ class Run:
         """Return whether an engine has more responses to work on than half of these slots, and fewer slots."""
         schedule, rollout = self.config.schedule, self.config.rollout
         responses = schedule.prompts_per_step * schedule.samples_per_prompt * (1 + schedule.max_staleness)
-        return rollout.max_sequences < slots and responses / rollout.engines > slots / 2
+        is_chosen = bool(self.capability) and rollout.max_sequences is None
+        return not is_chosen and self.config.max_sequences < slots and responses / rollout.engines > slots / 2
 
     def decode_contexts(self, **rollout: Any) -> int:
         return decode_context_size(self.config.with_settings(rollout=rollout), self.arch, bool(self.capability))
@@ -102,6 +103,8 @@ SPEED_SETTINGS = [
     SpeedSetting("FP8 weights", Effect.CORRECTED, {"rollout.quantization": "fp8_per_channel"},
                  lambda run: run.can_quantize(by_block=False)),
     SpeedSetting("FP8 cache", Effect.CORRECTED, {"rollout.kv_cache_dtype": "fp8"}, Run.can_quantize_cache),
+    SpeedSetting("merged adapters", Effect.CORRECTED, {"rollout.lora": "merged"},
+                 lambda run: run.config.learner.lora and run.config.wants_served_adapters),
     SpeedSetting("carry-over", Effect.CORRECTED, _CARRIED | _STALE,
                  lambda run: not run.config.schedule.max_staleness, is_of_engines=False),
     SpeedSetting("carry-over", Effect.CORRECTED, _CARRIED,

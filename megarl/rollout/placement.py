@@ -12,6 +12,7 @@ from megarl.config import Config
 from megarl.models.adapters import is_of_expert
 from megarl.models.weights import Manifest
 from megarl.monitoring.logger import RunLog
+from megarl.planner.sizes import KV_CACHE_BYTES
 from megarl.resharding.boxes import Source
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.weight_sync.clock import Clock
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from megarl.learner.mesh import Mesh
 
 Weights = Callable[[], AbstractContextManager[Source]]  # its context yields this rank's weight shards; collective
+CROWDED_BYTES = 8 * GIB  # with less free memory, an engine may lack room for its activations
 SYNC_RETRIES = 1  # how many times a failed weight sync is repeated
 
 
@@ -70,8 +72,9 @@ class Placement(ABC):
         return partial(learner.shards, adapters=True, expert_adapters=self._has_expert_adapters)
 
     def claim_memory(self) -> None:
-        """On GPUs, wait until the engines have measured and taken their memory, before the learner allocates any."""
-        if self._mesh.device.type == "cuda":
+        """On GPUs, wait until engines that measure the free memory have done so, before the learner allocates any."""
+        is_sized = KV_CACHE_BYTES in self.config.rollout.vllm and not self.config.engines_sleep
+        if self._mesh.device.type == "cuda" and not is_sized:
             self.wait_ready()
 
     def wait_ready(self) -> None:
@@ -156,7 +159,7 @@ class Placement(ABC):
 class DisaggregatedPlacement(Placement):
     """The placement of engines that have their own GPU memory and never sleep.
 
-    Under schedule.max_staleness, colocated engines may use it too.
+    Colocated engines use it too, where a GPU has room for both sides or they generate during updates.
     """
 
     def after_update(self, learner: Learner, version: int) -> None:
@@ -165,7 +168,12 @@ class DisaggregatedPlacement(Placement):
             self.sync(self.weights_of(learner), version)
 
     def turn(self, learner: Learner, version: int) -> AbstractContextManager[None]:
-        """Return the context for a rollout, which only frees the learner's caches: the engines have their weights."""
+        """Return the context for a rollout: the engines have their weights, and need none of the learner's memory.
+
+        The learner keeps its cached memory unless the GPU is nearly full, since mapping it again takes time.
+        """
+        if self._mesh.device.type == "cuda" and torch.cuda.mem_get_info()[0] < CROWDED_BYTES:
+            torch.cuda.empty_cache()
         return learner.offload.training_state()  # with this placement, the setting learner.offload is none
 
 
@@ -179,9 +187,11 @@ class ColocatedPlacement(Placement):
     def turn(self, learner: Learner, version: int) -> Iterator[None]:
         """Hand the GPUs to the engines for the block, with the learner's weights as `version`; then take them back."""
         with learner.offload.training_state():  # 1. The optimizer state leaves the GPU.
+            torch.cuda.empty_cache()
             with self._log.phase("weight_sync"):
                 self.sync(self.weights_of(learner), version)  # 2. Engines wake their weight memory; the sync fills it.
             with learner.offload.weights.lent():  # 3. The learner's weights leave, and engines wake their KV cache.
+                torch.cuda.empty_cache()  # what the sync has cached
                 self.wake()
                 yield
                 self.sleep()  # 4. Engines sleep, which discards their weights; then the learner's memory returns.

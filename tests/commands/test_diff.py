@@ -14,7 +14,7 @@ from megarl.commands.diff import report
 from megarl.config import parse_config
 from megarl.data.chat.tokenizer import load_tokenizer
 from megarl.learner.conversion import compare
-from megarl.learner.modules import layers
+from megarl.ops.rotary import Angles
 
 pytestmark = pytest.mark.processes
 
@@ -49,9 +49,9 @@ def test_what_transformers_itself_rounds_in_bf16_is_no_disagreement(qwen3, monke
 
 def test_a_fault_that_the_noise_of_bf16_hides_shows_in_the_widened_learner(qwen3, monkeypatch, capsys, mesh):
     config = parse_config({"model": {"path": str(qwen3), "precision": "bf16"}, "data": {"train": "arithmetic"}})
-    tokens, rotate = torch.arange(128) * 7 % 51, layers._rotate
+    tokens, angles = torch.arange(128) * 7 % 51, Angles.of
     (exact,) = compare.read_by_transformers(qwen3, torch.float32, [tokens])
-    monkeypatch.setattr(layers, "_rotate", lambda x, places, frequencies: rotate(x, places, frequencies.bfloat16()))
+    monkeypatch.setattr(Angles, "of", lambda places, frequencies, dtype: angles(places, frequencies.bfloat16(), dtype))
     monkeypatch.setattr("megarl.learner.mesh.Mesh", lambda _: mesh)
     monkeypatch.setattr(mesh, "close", lambda: None)
     assert not report(config, load_tokenizer(qwen3), [tokens], [slice(None)], exact.logprobs)

@@ -116,7 +116,7 @@ def test_settings_that_need_a_correction_or_a_measurement_are_only_comments(tiny
     (model / "config.json").write_text(json.dumps(MODELS["qwen3_4b"][1]))
     write_config(str(model), "gsm8k", file := tmp_path / "mine.yaml", 1)
     config, lines = load_config(file), re.findall(r"^#   (\S+=.*)", file.read_text(), re.MULTILINE)
-    assert config.rollout.gpu_memory_utilization > 0.4 and not config.rollout.speculative_tokens
+    assert config.rollout.gpu_memory_utilization is None and not config.rollout.speculative_tokens
     assert not (config.rollout.fp8_setting or config.schedule.max_staleness or config.recipe.corrects_mismatch)
     assert lines and all(load_config(file, line.split()).rollout.fp8_setting for line in lines)
 

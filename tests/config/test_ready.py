@@ -16,8 +16,9 @@ from megarl.config import load_config
 from megarl.config.shipped import CONFIGS
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.weights import hf_names, hf_shape
-from megarl.planner.memory import ENGINE_GIB, RESERVE, budget, check_budget, of_update
-from megarl.planner.search import CACHED_SEQUENCES, refusal_of
+from megarl.planner.gpus import GPUS
+from megarl.planner.memory import ENGINE_GIB, RESERVE, check_budget, of_update
+from megarl.planner.search import CACHED_SEQUENCES, planned_budget, refusal_of, with_planned_sizes
 
 TESTS = Path(__file__).resolve().parents[1]
 MOST_RANKS = 16
@@ -39,7 +40,8 @@ def test_a_ready_config_fits_its_model_and_its_gpus(name, precision, tmp_path):
         learner.virtual_pipeline_model_parallel_size,
     )
     assert config.max_sequence_tokens <= arch.max_position_embeddings
-    of = budget(config, arch, ranks=learner.world_size, gpus=learner.world_size, total=79)
+    config = with_planned_sizes(config, arch, GPUS["h100"])
+    of = planned_budget(config, arch, GPUS["h100"])
     if name in COLOCATED:
         check_budget(config, of)
         assert refusal_of(config, of) is None

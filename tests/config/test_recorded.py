@@ -89,6 +89,7 @@ OTHER_VALUES = {  # of the keys whose type suggests none: key=value, after the s
     "learner.megatron_ddp": "{bucket_size: 4096}",
     "rollout.vllm": "{max_num_batched_tokens: 4096}",
     "rollout.gpu_memory_utilization": "0.5",
+    "rollout.sleep": "false",
     "reward.judge.url": "http://127.0.0.1:2/v1",
     "teacher.url": "http://127.0.0.1:2/v1",
 }

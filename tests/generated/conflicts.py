@@ -30,6 +30,7 @@ RULES = [  # each level of the first factor, with each of the second
     {"kl": ["moving_reference"], "teacher": TEACHERS},
     {"kl": ["moving_reference"], "lora": ["on", "other_serving"]},
     {"memory": ["offload"], "staleness": STALE},
+    {"memory": ["awake"], "staleness": ["carry_over"]},
     {"staleness": ["carry_over"], "engines": ["disaggregated"]},
     {"memory": ["offload"], "engines": ["disaggregated"]},
     {"sampling": ["stop_strings"], "environment": ["scoring", "rewarded", "branching", "with_state"]},

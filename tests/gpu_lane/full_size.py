@@ -31,7 +31,9 @@ from megarl.batch import build_demonstration_batch
 from megarl.config import load_config
 from megarl.data.chat.image_processor import image_processor
 from megarl.data.images import ImageStore
-from megarl.models.family import read_hf_config, rotary
+from megarl.models.family import architecture, read_hf_config, rotary
+from megarl.planner.gpus import GPUS
+from megarl.planner.search import with_planned_sizes
 from megarl.planner.sync_time import sync_plan
 from megarl.resharding.layouts import learner_shards, model_boxes
 from megarl.resharding.steps import steps_of
@@ -77,17 +79,22 @@ def install():
     full_size_stand_ins.without_rounding_noise()
     full_size_stand_ins.with_fused_swiglu()
     full_size_stand_ins.with_fused_rms_norm()
+    full_size_stand_ins.with_fused_rope()
     full_size_stand_ins.with_fused_gates()
 
 
 @contextmanager
-def published_config(name, overrides=(), **changes):
-    """Yield a shipped config whose model folder holds only the published model's config.json, with these changes."""
+def published_config(name, overrides=(), gpu=GPUS["h100"], **changes):
+    """Yield a shipped config whose model folder holds only the published model's config.json, with these changes.
+
+    It has the sizes that a run on this kind of GPU would choose, if any.
+    """
     with tempfile.TemporaryDirectory() as folder:
         for file, keys in (WITH_IMAGES.get(name) or {"config.json": MODELS[name][1] | changes}).items():
             Path(folder, file).write_text(json.dumps(keys))
         rotary(read_hf_config(folder))  # imports the family's part of transformers before ranks are forked
-        yield load_config(name, [f"model.path={folder}", *overrides])
+        config = load_config(name, [f"model.path={folder}", *overrides])
+        yield with_planned_sizes(config, architecture(read_hf_config(folder)), gpu) if gpu else config
 
 
 def count_rank(config, rank=0):

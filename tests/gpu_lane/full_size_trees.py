@@ -104,7 +104,7 @@ def _shared_work(config):
 
 def long_prompt_ratios():
     """Return FLOPs and bytes against stock Megatron's, for eight responses of 500 tokens to prompts of 4,000."""
-    with full_size.published_config("qwen3_4b") as config:
+    with full_size.published_config("qwen3_4b", ["learner.micro_batch_tokens=20480"]) as config:
         rows = torch.arange(5, dtype=torch.int32) * 4500  # four of its micro-batches for each of megarl's
         sides = {
             "megarl": full_size.forked(_shared_work, config),

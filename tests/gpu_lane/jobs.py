@@ -34,6 +34,7 @@ LORA, MASKED = (
     "rollout.sampling_mask=true rollout.top_p=0.9 rollout.top_k=8 reward.grade_truncated=true",
 )
 EXPERT_LORA = f"{LORA} {REPLAY} learner.lora.targets=[experts] learner.lora.expert_rank=3"
+AWAKE = "rollout.sleep=null learner.micro_batch_tokens=null"  # as a run chooses for a tiny model
 SHARED = "learner.share_prompts=true"
 # For a random model whose log-probs FP8 moves by 0.26 in transformers too. The oracle holds engines to that error.
 NOISY = "rollout.max_logprob_difference=0.5"
@@ -97,7 +98,7 @@ def write_drafter(name, folder, is_trained):
 
 
 QUICK = {
-    "readme": Job("qwen2", 2, "data.eval=data/test.jsonl eval.samples_per_prompt=2"),
+    "readme": Job("qwen2", 2, f"{AWAKE} data.eval=data/test.jsonl eval.samples_per_prompt=2", says=("sleep=false",)),
     "fp8 apart": Job(
         "qwen3_moe", 2, f"{NO_DYNAMO} {APART} {FP8}channel {REPLAY} schedule.samples_per_prompt=8", FP8_WEIGHTS
     ),
@@ -112,6 +113,10 @@ FULL = {
         f"{NO_DYNAMO} learner.offload=optimizer run.profile_steps=[2,2]",
         {"EMULATED_NO_IPC": "export"},
         ("pinned host memory",),
+    ),
+    "qwen3_moe adapters awake": Job("qwen3_moe", 1, f"{NO_DYNAMO} {AWAKE} {FEW} {EXPERT_LORA} {SHARED}"),
+    "qwen2 restarted awake": Job(
+        "qwen2", 2, f"{NO_DYNAMO} {AWAKE}", {"MEGARL_FAILPOINT": "engine 1.1 generation 3"}, ("starting another",)
     ),
     "qwen3 in flight": Job("qwen3", 1, f"{NO_DYNAMO} {STALE} rollout.weight_update=in_flight"),
     "qwen2 with a hook and state": Job("qwen2", 2, f"{NO_DYNAMO} {CUSTOM}"),
@@ -226,6 +231,8 @@ def faults_of(job, folder, cache, **variables):
     variables = emulated_gpu.node(job.gpus, folder / "node") | job.variables | variables
     variables["PYTHONPATH"] += f"{os.pathsep}{TORCHVISION}" * (IMAGES in job.settings)
     arguments = f"{BASE} {job.settings}".split()
+    if not re.search(r"rollout\.(sleep|placement)=|weight_update=in_flight", job.settings):
+        arguments.append("rollout.sleep=true")  # a tiny model's engines would stay awake
     if not emulated_gpu.HAS_CPU_WHEEL:  # the jobs' seeds give a finished response in each step only with 0.32's sampler
         arguments.append("reward.grade_truncated=true")
     done = job.launch("train", "base.yaml", "run", *arguments, folder=folder, variables=variables, seconds=900)

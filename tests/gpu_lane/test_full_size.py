@@ -38,7 +38,7 @@ def close(gib):
 
 SERVER = """
 from full_size import *
-import full_size_table, full_size_trees, work_table
+import full_size_table, full_size_trees, full_size_trials, work_table
 answers = os.fdopen(os.dup(1), "w", buffering=1)
 os.dup2(2, 1)
 install()
@@ -123,7 +123,12 @@ def test_the_config_with_images_fits_as_planned(evaluated):
 
 def test_the_page_shows_the_recorded_counts():
     assert table(RECORDED) in PAGE.read_text()
-    assert RECORDED["qwen2_5_math_7b"]["bf16"]["peak"] <= 57
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_7b_parameters_update_8192_tokens_within_57_gib(evaluated):
+    assert round(evaluated("run_case('qwen2_5_math_7b learner.micro_batch_tokens=8192')")["peak"], 2) <= 57
 
 
 @pytest.mark.full
@@ -171,6 +176,23 @@ def test_without_fusions_the_emulated_peaks_are_those_of_a_real_h100(evaluated):
     assert peaks == pytest.approx([measured[f"{size} {of}: peak memory"] for size, of in runs], rel=0.02)
 
 
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.parametrize(("gpu", "gib"), [("rtx4090", 15.6), ("rtx4090", 23.5), ("h200", 139.8)])
+def test_the_first_run_updates_with_the_micro_batch_that_it_has_proven(gpu, gib, evaluated):
+    wanted, (proven,) = evaluated(f"full_size_trials.started('qwen2_5_0_5b_gsm8k', {gpu!r}, {gib})")
+    assert wanted / 2 <= proven <= wanted
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_a_micro_batch_shrinks_beside_another_program_and_a_resume_keeps_it(evaluated):
+    wanted, (alone, crowded, resumed) = evaluated(
+        "full_size_trials.started('qwen2_5_0_5b_gsm8k', 'rtx4090', 23.5, taken_gib=(0, 5, 0))"
+    )
+    assert resumed == crowded < alone <= wanted
+
+
 WORK = json.loads(work_table.RECORD.read_text())
 MOST_WORK = {"flop": 1.05, "bytes": 1.0, "launches": 1.1, "collective bytes": 1.0}  # times stock Megatron's
 MOST_OF = {"qwen3_4b": MOST_WORK | {"launches": 1.16}}  # its micro-batches have ten tiles of logits
@@ -201,6 +223,14 @@ def test_an_update_does_little_more_work_than_stock_megatrons(name, precision, e
     assert sides["megarl"]["syncs"] <= WORK[name][precision]["megarl"]["syncs"]
     for side, counts in sides.items():
         assert counts == pytest.approx(WORK[name][precision][side], rel=0.002)
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_the_own_layers_do_little_more_work_than_transformer_engines(evaluated):
+    ratios = evaluated("work_table.own_layers_ratios('qwen3_4b')")
+    assert ratios["launches"] <= 1.2 and ratios["bytes"] <= 1.1, ratios
+    assert work_table.own_layers_sentence(ratios) in work_table.PAGE.read_text()
 
 
 @pytest.mark.full

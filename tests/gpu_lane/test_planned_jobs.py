@@ -34,7 +34,7 @@ def test_a_printed_line_trains_as_the_oracle_does(
     print(lines[effect])
     assert expected in lines[effect]
     config = load_config(name)  # the line holds only what differs from its layout and recipe
-    layout = Layout(config, planned_budget(config, planned_architecture(str(tmp_path)), GPUS["h200"]), {}, None)
+    layout = Layout(config, config, planned_budget(config, planned_architecture(str(tmp_path)), GPUS["h200"]), {}, None)
     shipped = {key: value for key, value in layout.settings.items() if key != "learner.expert_tensor_parallel_size"}
     settings = f"{NO_DYNAMO} {FEW} recipe={config.recipe.name} recipe.overlong=none {pasted(shipped)} {lines[effect]}"
     job = Job(model, gpus, settings, undecided="dt_bias|A_log")

@@ -17,7 +17,9 @@ from megarl.models.family import read_hf_config
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/results/work.md"
 RECORD = PAGE.with_suffix(".json")
-CONFIGS, PRECISIONS = ("qwen2_5_math_7b", "qwen3_4b", "qwen3_30b_a3b", "qwen3_5_4b"), ("bf16", "fp8")
+# Config -> tokens of a micro-batch. They are fixed, so that a change of the planner doesn't change the counts.
+CONFIGS = {"qwen2_5_math_7b": 8192, "qwen3_4b": 20480, "qwen3_30b_a3b": 9216, "qwen3_5_4b": 17408}
+PRECISIONS = ("bf16", "fp8")
 PROMPT = 256  # tokens; megarl computes no logits for them, so longer prompts would flatter it
 MICRO_BATCHES = 32  # of the update; from the second on, all do the same
 WITH_TE = "stock with TE's loss"
@@ -88,7 +90,8 @@ def stock_work(config, rank, ends, loss, total=MICRO_BATCHES):
 def by_kernel(case, te_loss=False):
     """Return side -> kind -> name -> count, for a config's name and overrides: of one rank of each pipeline stage."""
     (name, *overrides), found = case.split(), defaultdict(lambda: defaultdict(Counter))
-    with full_size.published_config(name, overrides) as config:
+    tokens = f"learner.micro_batch_tokens={CONFIGS.get(name, 'null')}"
+    with full_size.published_config(name, [tokens, *overrides]) as config:
         ranks, stages = config.learner.world_size, config.learner.pipeline_model_parallel_size
         for rank in range(0, ranks, ranks // stages):
             ours, ends = full_size.forked(_megarl, config, rank)
@@ -105,6 +108,21 @@ def by_kernel(case, te_loss=False):
 def totals(case, te_loss=True):
     sides = by_kernel(case, te_loss)
     return {side: {kind: own.total() for kind, own in counts.items()} for side, counts in sides.items()}
+
+
+def own_layers_ratios(name):
+    """Return the launches and bytes of an update with megarl's own layers, over those with Transformer Engine's."""
+    sides, tokens = {}, []
+    for side, backend in (("stock", []), ("megarl", ["learner.attention_backend=varlen"])):
+        with full_size.published_config(name, [*backend, *tokens]) as config:
+            counts, _ = full_size.forked(_megarl, config, 0)
+        tokens = [f"learner.micro_batch_tokens={config.micro_batch_tokens}"]
+        sides[side] = {kind: sum(own.values()) for kind, own in counts.items()}
+    return {kind: ratio(sides, kind) for kind in ("launches", "bytes")}
+
+
+def own_layers_sentence(ratios):
+    return f"launch {ratios['launches']:.2f} times the kernels and move {ratios['bytes']:.2f} times the bytes"
 
 
 def count(counts, kind):

@@ -18,10 +18,10 @@ from megarl.learner.conversion.compare import (
 )
 from megarl.learner.conversion.layers import LayeredModel
 from megarl.learner.model import build_model, transformer_config
-from megarl.learner.modules import layers
 from megarl.learner.weights import load_hf_weights
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles
+from megarl.ops.rotary import Angles
 from megarl.types import UserError
 
 TOKENS = torch.arange(40) * 7 % 51
@@ -75,8 +75,8 @@ def test_no_certificate_for_a_fault_that_the_noise_of_bf16_hides(mesh, qwen3, mo
     model, arch = make(qwen3, mesh, "bf16")
     sound = certified(model, arch, "bf16", qwen3, mesh)["logprobs_against_transformers"]
     assert sound["largest_difference"] < 1e-5
-    rotate = layers._rotate
-    monkeypatch.setattr(layers, "_rotate", lambda x, places, frequencies: rotate(x, places, frequencies.bfloat16()))
+    angles = Angles.of
+    monkeypatch.setattr(Angles, "of", lambda places, frequencies, dtype: angles(places, frequencies.bfloat16(), dtype))
     with pytest.raises(UserError, match="log-probs differ"):
         certified(model, arch, "bf16", qwen3, mesh)
 

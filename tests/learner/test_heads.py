@@ -5,7 +5,6 @@ import torch
 from layout_ranks import TESTED, Layout, make_learner, run_recipe
 
 from megarl.algorithms.loss import is_per_token
-from megarl.learner import fast_paths
 from megarl.ops.tuning import TILES
 from megarl.recipes.recipe import Recipe
 
@@ -35,9 +34,3 @@ def test_every_recipe_with_one_pass_has_the_gradients_of_autograd(mesh, qwen3, m
         assert found["loss"] == pytest.approx(expected["loss"], rel=1e-5, abs=1e-6), recipe.name
         for name, gradient in expected["gradients"].items():
             assert (found["gradients"][name] - gradient).norm() < 1e-5 * gradient.norm(), (recipe.name, name)
-
-
-def test_apex_accumulates_no_float32_gradients(monkeypatch):
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(fast_paths, "has_apex", lambda: True)
-    assert fast_paths.uses_apex(torch.bfloat16) and not fast_paths.uses_apex(torch.float32)

@@ -107,7 +107,7 @@ def test_verls_defaults_are_written_out():
                 "learner.lora.rank": 32,
             },
         ),
-        ("data.max_response_length=20000", {"learner.micro_batch_tokens": 20512}),
+        ("data.max_response_length=20000", {"rollout.max_response_tokens": 20000}),
         (
             f"--config-name ppo_megatron_trainer.yaml {ACTOR}.megatron.tensor_model_parallel_size=2 "
             f"{ACTOR}.optim.lr_decay_style=linear {ACTOR}.optim.min_lr=1e-7",

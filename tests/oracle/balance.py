@@ -38,6 +38,6 @@ def micro_batch(learner, run: Pass, responses: list[Drawn], rows: list[int]) -> 
     multiple = tp * (2 * cp if cp > 1 else 1)
     padded = [math.ceil((len(s.context) - 1) / multiple) * multiple for s in responses]
     tokens = sum(padded) if learner.packing else max(padded) * len(padded)
-    if ranks > tp * cp or tokens > learner.micro_batch_tokens // multiple * multiple:
+    if ranks > tp * cp or tokens > (learner.micro_batch_tokens or 16384) // multiple * multiple:
         raise Unreplayable("learner.router_aux_loss is defined per micro-batch, and an update may have several")
     return torch.isin(run.row, torch.tensor(rows))

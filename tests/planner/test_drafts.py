@@ -33,7 +33,7 @@ def schedule_of(name, *settings):
 def test_every_batch_size_has_a_number_of_drafts_that_a_cuda_graph_covers(name):
     config, schedule = schedule_of(name)
     assert [size for first, last, _ in schedule for size in range(first, last + 1)] == [
-        *range(1, config.rollout.max_sequences + 1)
+        *range(1, config.max_sequences + 1)
     ]
     options = speculation_options(config, {}, schedule)
     sizes = options.get("compilation_config", {}).get("cudagraph_capture_sizes")
@@ -50,7 +50,7 @@ def test_compute_bound_batches_get_no_drafts_and_those_that_read_long_contexts_d
 
 def test_mamba_models_get_one_number_of_drafts_for_every_batch_size():
     config, schedule = schedule_of("nemotron_3_nano")
-    assert schedule == [(1, config.rollout.max_sequences, 4)]
+    assert schedule == [(1, config.max_sequences, 4)]
 
 
 def test_each_draft_takes_a_recurrent_state_of_the_cache():

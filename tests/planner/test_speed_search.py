@@ -49,11 +49,21 @@ def test_a_line_with_an_fp8_cache_takes_back_the_dcp_that_a_run_would_refuse(pla
     assert overrides["rollout.kv_cache_dtype"] == "fp8" and overrides["rollout.decode_context_parallel_size"] == 1
 
 
-def test_a_config_without_speed_settings_is_planned_in_bf16_and_gains_from_the_first_line(planned, tmp_path):
+def test_merged_adapters_are_proposed_with_a_correction_and_only_for_adapters(planned):
+    lines = planned("qwen3_32b_lora")
+    assert "rollout.lora" not in lines["none"]["overrides"]
+    assert lines["corrected"]["overrides"]["rollout.lora"] == "merged"
+    assert "recipe.mismatch" in lines["corrected"]["overrides"]
+    assert "rollout.lora" not in planned("qwen3_32b")["corrected"]["overrides"]
+
+
+def test_a_config_without_speed_settings_is_planned_in_bf16_and_leaves_its_sizes_to_the_run(planned, tmp_path):
     (file := tmp_path / "mine.yaml").write_text("{data: {train: gsm8k}, rollout: {max_response_tokens: 8192}}")
     lines = planned("justrl_1_5b", config=file)
     assert lines == planned("justrl_1_5b", "model.precision=bf16", config=file)
-    assert lines["none"]["speed_up"] > 1.05 and lines["none"]["overrides"]["rollout.gpu_memory_utilization"] > 0.4
+    assert not {"rollout.gpu_memory_utilization", "learner.micro_batch_tokens"} & lines["none"]["overrides"].keys()
+    small = planned("justrl_1_5b", "rollout.gpu_memory_utilization=0.2", config=file)["none"]
+    assert small["speed_up"] > 1.05 and small["overrides"]["rollout.gpu_memory_utilization"] > 0.4
 
 
 def test_drafts_are_proposed_from_a_head_or_a_measurement_and_taken_back_if_they_lose(planned, tmp_path):

@@ -80,7 +80,7 @@ class Simulator:
                 return await simulation.carried_steps(WARM_UP, MEASURED, overlapped)
             return (await simulation.step(1))[1]
 
-        key = f"{self.name} {rates} {decoding} {config.rollout.max_sequences} {config.rollout.engines}"
+        key = f"{self.name} {rates} {decoding} {config.max_sequences} {config.rollout.engines}"
         key += f" {config.schedule.max_staleness} {overlapped:.0f}"
         if key not in self.stored:
             self.stored[key] = run_virtually(rollout())["seconds"]

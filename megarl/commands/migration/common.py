@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from megarl.commands.migration.draft import Draft
-from megarl.config import LearnerConfig, LoraConfig
+from megarl.config import LoraConfig
 
 LARGE_PACKAGES = ("verl", "trl", "open_r1")  # they import torch
 DECAY = "Weight decay also applies to norms and biases."
@@ -119,9 +119,3 @@ def engines(draft: Draft, tensor_parallel: str) -> None:
     draft.set("rollout.engines", "auto", why="as many as the GPUs hold")
     if tensor_parallel in draft.source.settings and (size := draft.source.hint(tensor_parallel, int)):
         draft.set("rollout.tensor_parallel_size", size, tensor_parallel)
-
-
-def micro_batch(draft: Draft) -> None:
-    longest = draft.values["data.max_prompt_tokens"] + draft.values["rollout.max_response_tokens"]
-    if longest > LearnerConfig().micro_batch_tokens:
-        draft.set("learner.micro_batch_tokens", longest, why="the longest sequence")

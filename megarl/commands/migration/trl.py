@@ -43,7 +43,6 @@ def translate(
         draft.set("schedule.reference_every", every, "ref_model_sync_steps")
     _optimizer(draft, updates)
     common.engines(draft, "vllm_tensor_parallel_size")
-    common.micro_batch(draft)
     common.trackers(draft, "report_to", source.peek("log_completions") is True)
     keys = "gradient_checkpointing", "activation_checkpointing"  # the second is its name from transformers 5.23
     key = next((key for key in keys if source.peek(key) is not None), keys[0])

@@ -286,7 +286,6 @@ def _critic(draft: Draft, release: Release, is_megatron: bool) -> None:
 def _layout(draft: Draft, is_megatron: bool) -> None:
     source, megatron = draft.source, f"{ACTOR}.megatron"
     common.engines(draft, f"{ROLLOUT}.tensor_model_parallel_size")
-    common.micro_batch(draft)
     if not is_megatron:
         if source.hint(key := f"{MODEL}.enable_gradient_checkpointing", bool):
             draft.set("learner.recompute", "full", key)

@@ -107,7 +107,7 @@ def _options(config: Config) -> Iterator[Overrides]:
     """Yield changes that save memory and leave the algorithm as it is, the mildest first."""
     learner, rollout = config.learner, config.rollout
     least = config.least_micro_batch_tokens
-    for tokens in dict.fromkeys([*(max(learner.micro_batch_tokens // part, least) for part in (2, 4, 8)), least]):
+    for tokens in dict.fromkeys([*(max(config.micro_batch_tokens // part, least) for part in (2, 4, 8)), least]):
         yield {"learner.micro_batch_tokens": tokens}
     yield {"run.checkpoint_format": PER_RANK}
     for less in (0.05, 0.1, 0.15, 0.2):

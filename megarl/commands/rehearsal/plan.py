@@ -9,11 +9,11 @@ from megarl.config import Config
 from megarl.config.attention import has_fused_layers
 from megarl.config.checkpoint_format import choose_format
 from megarl.models.architecture import Architecture
-from megarl.ops.implementation import has_fused_adam
 from megarl.planner.gpus import Gpu, gpu_named
 from megarl.planner.host_memory import host_gib
 from megarl.planner.ledger import ledger
 from megarl.planner.memory import Budget, budget
+from megarl.planner.sizes import choose_sizes
 from megarl.planner.step_time import Lengths, step_seconds
 from megarl.rollout.engines.engine import ranks_here
 from megarl.rollout.engines.options import cpu_cache_bytes
@@ -67,13 +67,18 @@ class PhasePlan:
     """Raises UserError if no checkpoint of the config fits a node's memory."""
 
     def __init__(self, config: Config, arch: Architecture, hardware: Hardware) -> None:
-        config = _with_fullest_micro_batch(config, hardware.ranks)
-        self.config, self._arch, self._hardware = config, arch, hardware
         on_gpu = hardware.gpus_per_node > 0
         own_layers = not (on_gpu and has_fused_layers(arch, config.learner, torch.bfloat16))
         self._gpus = max(hardware.gpus_per_node * hardware.nodes, hardware.ranks)
-        torch_adam = on_gpu and not has_fused_adam()  # on a CPU it steps one parameter at a time
-        self.budget: Budget = budget(config, arch, hardware.ranks, self._gpus, hardware.gpu_gib, own_layers, torch_adam)
+
+        def budget_of(sized: Config) -> Budget:
+            return budget(sized, arch, hardware.ranks, self._gpus, hardware.gpu_gib, own_layers, not on_gpu)
+
+        if on_gpu:
+            config = choose_sizes(config, arch, budget_of).applied_to(config)
+        config = _with_fullest_micro_batch(config, hardware.ranks)
+        self.config, self._arch, self._hardware = config, arch, hardware
+        self.budget = budget_of(config)
         if config.rollout.placement != "colocated":
             self.budget = replace(self.budget, engine=0.0, engine_nccl=0.0, engines=0)
         figures = ledger(config, self.budget)
@@ -113,5 +118,5 @@ def _with_fullest_micro_batch(config: Config, ranks: int) -> Config:
     """Lower learner.micro_batch_tokens to a rank's part of an update, if that is less."""
     learner, schedule = config.learner, config.schedule
     prompts = -(-(schedule.minibatch_prompts or schedule.prompts_per_step) // learner.data_parallel_size(ranks))
-    tokens = min(learner.micro_batch_tokens, prompts * config.max_group_size * config.max_trained_tokens)
+    tokens = min(config.micro_batch_tokens, prompts * config.max_group_size * config.max_trained_tokens)
     return config.with_settings(learner={"micro_batch_tokens": tokens})

@@ -110,7 +110,7 @@ def conclusions(
 
 def unfilled(plan: PhasePlan, step: Plan, update: PhaseUsage, hardware: Hardware) -> list[str]:
     """Return what fuller micro-batches would add: sequences of full length leave gaps that shorter ones fill."""
-    limit = plan.config.learner.micro_batch_tokens
+    limit = plan.config.micro_batch_tokens
     if step.fullest > 0.98 * limit or all(len(cuts) <= 1 for ranks in step.updates for cuts in ranks):
         return []
     more = plan.budget.activations * (1 - step.fullest / limit)

@@ -55,6 +55,8 @@ def rehearse(given: Config, checked: CheckedRun | None) -> None:
         if of_ranks := job.mesh.collect(dict(meter.usage)):
             usage = {name: _highest([of[name] for of in of_ranks]) for name in of_ranks[0]}
             hardware, steps = Hardware.of_job(config), trained_steps(job.log.recorded())
+            if trainer.sizes:
+                config = trainer.sizes.applied_to(config)
             plan = PhasePlan(config, trainer.learner.arch, hardware)
             job.log.show(phase_table(usage, plan, hardware))
             lines = conclusions(config, usage, steps, job.log.folder, trainer.journal_bytes)

@@ -17,7 +17,8 @@ from megarl.learner.checks.agreement import probe_policy
 from megarl.learner.checks.mismatch_limits import MismatchError
 from megarl.learner.learner import Learner
 from megarl.loop.job import Job
-from megarl.models.family import read_hf_config
+from megarl.loop.sizes import sizes_for_gpus
+from megarl.models.family import architecture, read_hf_config
 from megarl.planner.speed_settings import (
     SPEED_SETTINGS,
     WORTHWHILE,
@@ -69,6 +70,8 @@ def tune(given: Config, checked: CheckedRun | None, minutes: float) -> None:
         config = job.config
         job.stop = NoStop(job.log.folder, Path(config.model.path), job.mesh)
         hf_config = read_hf_config(config.model.path)
+        if sizes := sizes_for_gpus(config, architecture(hf_config), job.mesh):
+            config = sizes.applied_to(config)
         learner = Learner(config, config.recipe, hf_config, job.mesh, temperature=config.rollout.temperature)
         run = Run(config, learner.arch, gpu_capability())
         settings = [setting for setting in SPEED_SETTINGS if setting.is_of_engines and setting.suits(run)]

@@ -166,7 +166,7 @@ def token_limits(config: Config) -> tuple[int, int, int]:
     if len(limits) == len(SFT_LIMITS):  # the checks have found room for their sum
         return prompt, response, prompt + response
     positions = architecture(read_hf_config(config.model.path)).max_position_embeddings
-    room = min(positions, config.learner.micro_batch_tokens)
+    room = min(positions, config.micro_batch_tokens)
     prompt = min(prompt, room) if "prompt" in limits else room
     response = response if "response" in limits else room
     return prompt, response, room
@@ -219,7 +219,7 @@ class Demonstrations:
         """The keys that decide which rows fit."""
         keys = [SFT_LIMITS[name] for name in self._config.sft_limits]
         if len(keys) < len(SFT_LIMITS):
-            is_model = self.room < self._config.learner.micro_batch_tokens
+            is_model = self.room < self._config.micro_batch_tokens
             keys.append(f"the model's {self.room} positions" if is_model else "learner.micro_batch_tokens")
         return " or ".join(keys)
 

@@ -375,7 +375,7 @@ def probe_policy(
         return {}
     kept = None
     if groups is not None:
-        groups, longest = evaluation_groups_to_score(groups), 2 * config.learner.micro_batch_tokens
+        groups, longest = evaluation_groups_to_score(groups), 2 * learner.micro_batch_tokens
         too_long = {
             id(sample)
             for group in groups

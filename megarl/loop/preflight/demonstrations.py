@@ -50,8 +50,8 @@ def check_same_rows(config: Config, data: CheckedData) -> None:
     folder, key = Path(config.run.dir), "micro_batch_tokens"
     if held_by(folder) != "sft":
         return
-    tokens = recorded_config(folder).learner.micro_batch_tokens
-    if tokens == config.learner.micro_batch_tokens:
+    tokens = recorded_config(folder).micro_batch_tokens
+    if tokens == config.micro_batch_tokens:
         return
     before = config.with_settings(learner={key: tokens})
     problems, left_out = data.problems["train"], data.problems.left_out(config.data)
@@ -59,6 +59,6 @@ def check_same_rows(config: Config, data: CheckedData) -> None:
         selection = select_demonstrations(before, "train", policy_tokenizer(config.model), problems, left_out)
     if selection.rows != data.selections["train"].rows:
         raise UserError(
-            f"learner.{key}={config.learner.micro_batch_tokens} fits other demonstrations than the {tokens} that "
+            f"learner.{key}={config.micro_batch_tokens} fits other demonstrations than the {tokens} that "
             f"{folder} began with; keep that value, or continue in a new stage (run.init_from)"
         )

@@ -122,7 +122,7 @@ def _check_lengths(config: Config, split: Split, splits: list[Split], lengths_of
             f"data.max_prompt_tokens={limit}: with the tools' schemas, {too_long} of {len(lengths)} prompts of "
             f"data.{split} are longer, so their episodes fail; raise it to {enough}"
         )
-        if (tokens := _with_limit(config, enough).least_micro_batch_tokens) > config.learner.micro_batch_tokens:
+        if (tokens := _with_limit(config, enough).least_micro_batch_tokens) > config.micro_batch_tokens:
             words += f", with learner.micro_batch_tokens={tokens}"
         if too_long > len(lengths) / 2:
             raise UserError(words)

@@ -14,7 +14,6 @@ from megarl.config.checkpoint_format import choose_format
 from megarl.config.contradictions import contradictions
 from megarl.models.architecture import Architecture
 from megarl.models.family import architecture, read_hf_config
-from megarl.ops.implementation import has_fused_adam
 from megarl.planner.engines import state_blocks_gib
 from megarl.planner.memory import (
     ENGINE_GIB,
@@ -29,6 +28,7 @@ from megarl.planner.memory import (
     parameters,
 )
 from megarl.planner.search import refusal_of
+from megarl.planner.sizes import choose_sizes
 from megarl.run.launcher import rank_count
 from megarl.runtime.cgroups import memory_limit
 from megarl.runtime.memory import GIB
@@ -41,7 +41,7 @@ _Options = dict[str, list[Any]]  # section.key -> values, the mildest first
 
 def check_state_blocks(config: Config) -> None:
     """Check that the KV cache of engines on this machine's GPUs has a block of recurrent state for each sequence."""
-    if config.rollout.placement == "ray" or not torch.cuda.is_available():
+    if config.rollout.placement == "ray" or not torch.cuda.is_available() or config.rollout.max_sequences is None:
         return
     arch, width = architecture(read_hf_config(config.model.path)), 2  # vLLM serves such models in bf16 only
     total = torch.cuda.get_device_properties(0).total_memory / GIB
@@ -79,14 +79,13 @@ def check_gpu_memory(config: Config, command: str) -> None:
     own_layers = not has_fused_layers(arch, config.learner, torch.bfloat16)
 
     def budget_of(config: Config) -> Budget:
-        return budget(config, arch, ranks, gpus * (ranks // here), total, own_layers, not has_fused_adam())
+        return budget(config, arch, ranks, gpus * (ranks // here), total, own_layers)
 
+    config = choose_sizes(config, arch, budget_of).applied_to(config)
     of = budget_of(config)
     check_budget(config, of, gpus * (ranks // here))
     if (updating := of_update(config, of)) > total * (1 - RESERVE):
-        smaller = [
-            max(config.learner.micro_batch_tokens // 2**n, config.least_micro_batch_tokens) for n in range(1, 32)
-        ]
+        smaller = [max(config.micro_batch_tokens // 2**n, config.least_micro_batch_tokens) for n in range(1, 32)]
         options: _Options = {"learner.micro_batch_tokens": smaller, "learner.recompute": ["selective", "full"]}
         warn(
             ADVICE,

@@ -65,7 +65,7 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
         "dtype": str(weights_dtype(config)).removeprefix("torch."),
         "seed": config.run.seed,
         "max_model_len": config.max_sequence_tokens,
-        "max_num_seqs": config.rollout.max_sequences,
+        "max_num_seqs": config.max_sequences,
         "tensor_parallel_size": config.rollout.tensor_parallel_size,
         "logprobs_mode": "processed_logprobs",
         "worker_extension_cls": WORKER_EXTENSION,
@@ -143,7 +143,7 @@ def cpu_cache_bytes(config: Config) -> int:
     block = given if isinstance(given, int) and given > 0 else CPU_BLOCK_TOKENS
     widest = max(shape.num_query_groups * shape.head_dim for shape in arch.attentions)
     numbers = max(2 * arch.num_layers * widest, int(arch.cached_numbers(1)))
-    tokens = (rollout.max_sequences * (config.max_sequence_tokens // block + 1) + SPARE_BLOCKS) * block
+    tokens = (config.max_sequences * (config.max_sequence_tokens // block + 1) + SPARE_BLOCKS) * block
     # A quarter more: vLLM pads its groups of windowed and global layers to one size.
     return min(limit, max(tokens * numbers * weights_dtype(config).itemsize * 5 // 4, SMALLEST_CACHE))
 

@@ -39,7 +39,7 @@ def speculation_options(
         drafts["draft_sample_method"] = "probabilistic" if config.rollout.sample_drafts else "greedy"
         changes["hf_overrides"] = partial(_for_policy_and_drafts, options["hf_overrides"], drafter.hf_overrides)
         if drafter.block:  # its own pass has a whole block for every sequence
-            schedule = [*schedule, (1, config.rollout.max_sequences, most)]
+            schedule = [*schedule, (1, config.max_sequences, most)]
     elif uses_head(config):
         drafts["method"] = "mtp"
         changes["hf_overrides"] = partial(_for_policy_and_drafts, options["hf_overrides"], {})
