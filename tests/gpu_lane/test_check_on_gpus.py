@@ -1,7 +1,9 @@
 """tools/gpu_check.py on emulated GPUs, so that its first user with real ones meets no bug of the check itself."""
 
+import importlib
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -9,11 +11,14 @@ from pathlib import Path
 
 import emulated_gpu
 import pytest
+from generated.on_gpus import SMALL_GRAPHS
 
 from megarl.algorithms import RECIPES
+from megarl.models.family import FAMILIES
 
 pytestmark = [pytest.mark.processes, pytest.mark.full]
-PROGRAM = Path(__file__).parents[2] / "tools/gpu_check.py"
+TOOLS = Path(__file__).parents[2] / "tools"
+PROGRAM = TOOLS / "gpu_check.py"
 PARTS = {  # -> a result that it must have
     "doctor": "token losses",
     "nccl": "2 ranks: all-to-all is right",
@@ -31,15 +36,18 @@ PARTS = {  # -> a result that it must have
     "long": "CP=2, bf16: late tokens",
     "long_engine": "engine: late tokens",
     "families": "nemotron_h: engine against learner",
-    "rates": "speculation: engine against learner",
+    "speculation": "speculation: engine against learner",
+    "rates": "toy: it reports its KV cache",
+    "updates": "toy, FP8 blockwise: losses are finite",
     "engine_options": "EP=2: engine against learner, after an update",
 }
 TOY = ("train", "engine", "quickstart", "fp8", "te", "kernels", "rates", "long", "long_engine", "families")
+TOY += ("speculation", "updates")
+JOBS = ("first_run", "small_gpu", "lora", "fp8", "own_layers", "carry_over", "sft", *FAMILIES)
 GPUS = {"resume": 4}  # for TP beside DP
 TOO_LARGE = {  # for a CPU to compute, at their real shapes
     "mfu": "30B-A3B, 4 layers fp8 blockwise: peak memory",
-    "te": "1.5B bf16: peak memory",
-    "fp8": "1.5B fp8: peak memory",
+    "updates": "1.5B, own layers: peak memory",
     "kernels": "linear_logprob: bytes beyond the gradient of the weight",
 }
 
@@ -68,6 +76,40 @@ def check(emulated, tmp_path_factory):
 def test_a_part_holds_its_bars(check, part):
     results = check(part, *["--toy"] * (part in TOY))
     assert results[PARTS[part]]["holds"] and not [one for one in results.values() if one["holds"] is False]
+
+
+@pytest.mark.parametrize("job", JOBS)
+def test_a_job_is_healthy(check, job):
+    results = check(f"jobs:{job}", "--toy")
+    assert results[f"{job}: it ran to its end"]["holds"] and results[f"{job}: start-up checks"]["holds"]
+    assert not [one for one in results.values() if one["holds"] is False]
+
+
+def test_the_benchmark_adds_to_the_checks_record_from_which_the_manual_is_written(emulated, tmp_path, monkeypatch):
+    if not (trl := Path(sys.prefix, "trl")).exists():
+        pytest.skip("needs TRL: make trl")
+    (tmp_path / "node").mkdir()
+    variables, record = os.environ | emulated_gpu.node(1, tmp_path / "node"), tmp_path / "gpu_check.json"
+    small = f"rollout.max_sequences=16 {SMALL_GRAPHS} learner.gradient_check=false".split()
+    for command in (
+        [PROGRAM, "--toy", "--only", "jobs:sft", "--out", tmp_path],
+        [TOOLS / "bench/step.py", "--trl-env", trl, "--workloads", "toy", "--repeats", "1", "--out", record, *small],
+    ):
+        done = subprocess.run([sys.executable, *command], env=variables, capture_output=True, text=True)
+        assert not done.returncode or "the work was not equal" in done.stderr, done.stdout + done.stderr  # by chance
+    document = json.loads(record.read_text())
+    step = document["steps"]["toy"]
+    assert not step["failed"] and len(step["trainers"]) == 3 and step["planned"]["gib"] > 0
+    assert all(min(side["phase_seconds"].values()) > 0 < side["start_seconds"] for side in step["trainers"].values())
+
+    monkeypatch.syspath_prepend(TOOLS)
+    manual, docs = importlib.import_module("gpu_manual"), TOOLS.with_name("docs")
+    results = manual.with_results((docs / "results/gpu.md").read_text(), document)
+    assert "| toy | TRL, defaults |" in results and "| `sft` |" in results and "## Step time, calculated" in results
+    assert manual.with_results(results, document) == results
+    status = manual.with_status((docs / "status.md").read_text(), document)
+    proven = re.findall(r"^\| (\w+).* \| (?!no|GPU)([^|]+) \|$", status.partition("## ")[0], re.MULTILINE)
+    assert proven == [("SFT", "SFT")]
 
 
 @pytest.mark.parametrize("part", TOO_LARGE)

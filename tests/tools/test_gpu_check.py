@@ -13,9 +13,9 @@ import torch
 
 ROOT = Path(__file__).resolve().parents[2]
 pytestmark = pytest.mark.processes
-PARTS = ["doctor", "nccl", "layouts", "long", "resume", "mfu", "fusions", "train"]
-PARTS += ["engine", "quickstart", "learner", "fp8", "te", "kernels", "packing", "families", "long_engine"]
-PARTS += ["engine_options", "rates"]
+PARTS = {"doctor", "nccl", "layouts", "long", "resume", "mfu", "fusions", "train", "updates", "speculation"}
+PARTS |= {"engine", "quickstart", "learner", "fp8", "te", "kernels", "packing", "families", "long_engine"}
+PARTS |= {"engine_options", "rates", "jobs:first_run", "jobs:sft", "jobs:qwen3_moe"}
 
 
 def check(*arguments, **variables):
@@ -51,12 +51,17 @@ def parts_of(folder):
 
 @pytest.mark.full
 def test_every_part_runs_on_a_cpu_and_holds_its_bars(tmp_path):
-    status, shown = check("--dry-run", "--minutes", 300, "--out", tmp_path)  # no part may run out of time
+    only = ",".join(PARTS)  # the other jobs differ from these in settings for GPUs
+    status, shown = check("--dry-run", "--only", only, "--minutes", 300, "--out", tmp_path)  # none may run out of time
     document = json.loads((tmp_path / "gpu_check.json").read_text())
-    assert status == 0 and list(document["parts"]) == PARTS, shown
+    assert status == 0 and document["parts"].keys() == PARTS, shown
     assert {part["status"] for part in document["parts"].values()} == {"passed", "skipped"}, shown
-    assert [name for name, part in document["parts"].items() if part["status"] == "skipped"] == ["engine_options"]
-    assert document["dry_run"] and document["machine"]["commit"] and document["versions"]["torch"]
+    assert {name for name, of in document["parts"].items() if of["status"] == "skipped"} == {
+        "engine_options",
+        "speculation",
+    }
+    assert document["machine"]["device"] == "CPU"
+    assert all(part["commit"] and part["versions"]["torch"] for part in document["parts"].values())
     results = {f"{part}: {r['name']}": r for part, of in document["parts"].items() for r in of["results"]}
     for name, result in results.items():
         assert result["holds"] is not False, name
@@ -67,7 +72,8 @@ def test_every_part_runs_on_a_cpu_and_holds_its_bars(tmp_path):
         "kernels: linear_loss V=1000 bfloat16: gradient by weight",
         "kernels: linear_logprob: log-prob error",
         "learner: bf16 padded: gradient, median of 4 recipes",
-        "te: toy bf16: MFU",
+        "updates: toy, own layers: MFU",
+        "jobs:first_run: first_run: it resumed from its checkpoint",
         "fp8: bf16 packed: gradient, median of 4 recipes",
         "engine: engine against learner, mean, after an update",
         "engine: weights after an update: load",
@@ -85,9 +91,9 @@ def test_every_part_runs_on_a_cpu_and_holds_its_bars(tmp_path):
     ):
         assert name in results
     skipped = {name for name, result in results.items() if "skipped" in result and "fit 2" not in result["skipped"]}
-    needs_a_gpu = ("kernels: ", "engine_options: ", "rates: speculation", "families: engines", "fp8", "on against off")
+    needs_a_gpu = ("kernels: ", "engine_options: ", "speculation: ", "families: engines", "fp8", "on against off")
     other_skipped = {name for name in skipped if not any(word in name for word in needs_a_gpu)}
-    assert other_skipped == {"te: attention", "layouts: EP=2, MoE bf16 with DeepEP"}
+    assert other_skipped == {"te: attention", "updates: Transformer Engine", "layouts: EP=2, MoE bf16 with DeepEP"}
     assert results["learner: bf16 packed: gradient, median of 4 recipes"]["value"] > 0  # bars that something could miss
     assert "this says nothing about a GPU" in (tmp_path / "gpu_check.md").read_text()
 
@@ -96,8 +102,8 @@ def test_every_part_runs_on_a_cpu_and_holds_its_bars(tmp_path):
 def test_rounded_rope_frequencies_fail_the_long_sequence_in_every_layout(tmp_path):
     code = """
 if RANK:
-    from megarl.learner.modules import layers
-    layers._rotate = lambda x, places, frequencies, rotate=layers._rotate: rotate(x, places, frequencies.bfloat16())
+    from megarl.ops.rotary import Angles
+    Angles.of = lambda places, frequencies, dtype, angles=Angles.of: angles(places, frequencies.bfloat16(), dtype)
 """
     status, shown = check("--dry-run", "--only", "long", "--out", tmp_path, **planted(tmp_path / "site", code))
     missed = {one["name"] for one in parts_of(tmp_path)["long"]["results"] if one["holds"] is False}
@@ -107,7 +113,7 @@ if RANK:
 def test_a_part_whose_time_is_up_is_stopped_and_the_next_one_runs(tmp_path):
     status, shown = check("--dry-run", "--only", "kernels,te", "--minutes", 0.02, "--out", tmp_path)
     parts = json.loads((tmp_path / "gpu_check.json").read_text())["parts"]
-    assert status == 1 and list(parts) == ["kernels", "te"], shown
+    assert status == 1 and list(parts) == ["te", "kernels"], shown
     assert all(part["status"].startswith("stopped after 1 s") for part in parts.values())
     assert all((tmp_path / f"gpu_check_files/{name}.log").exists() for name in parts)
 

@@ -6,6 +6,10 @@ Both train the same model on the same prompts on two cores, under a random rewar
 gradient. TRL first runs a pilot of each of its settings, and the fastest competes. All stay loaded; while one runs a
 block of steps, the others wait. megarl is the real `megarl train`, read through its metrics.jsonl; TRL is trl_step.py.
 With short prompts, a third run shows what megarl saves under the task's own reward, by skipping zero advantages.
+
+On a GPU, the workloads are those of gpu_step.py, and the results go to the record of tools/gpu_check.py:
+
+    python tools/bench/step.py --trl-env FOLDER --workloads 0.5B,1.5B,0.5B_long_prompts [--out RECORD]
 """
 
 import argparse
@@ -23,7 +27,12 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+
+import gpu_step
 from blocks import ROOT, Megarl, Peak, Row, checked_out, median
+from gpu import record
+from gpu.tables import step_table
 from roofline import Machine, has_bf16
 from trl_step import BLOCK_SIZE
 from workloads import WORKLOADS, Workload, response_tokens, with_tool_template, write_prompts
@@ -95,9 +104,17 @@ def main() -> None:
         "--trl-env", type=Path, required=True, help="the folder of `make trl`, or of trl_step.py --setup"
     )
     parser.add_argument(
-        "--workloads", type=lambda text: text.split(","), default=["quickstart"], help=",".join(WORKLOADS)
+        "--workloads",
+        type=lambda text: text.split(","),
+        default=["quickstart"],
+        help=f"{','.join(WORKLOADS)}; on a GPU {','.join(gpu_step.GPU_WORKLOADS)}",
     )
-    parser.add_argument("--repeats", type=int, default=5, help="interleaved blocks of each")
+    parser.add_argument(
+        "--micro-batches",
+        type=lambda text: tuple(map(int, text.split(","))),
+        help="on a GPU: the sizes that TRL tries; default: the workload's",
+    )
+    parser.add_argument("--repeats", type=int, default=5, help="interleaved blocks of each; on a GPU, steps")
     parser.add_argument(
         "--precisions", type=lambda text: text.split(","), default=["fp32"], help="fp32,bf16; auto: what the CPU has"
     )
@@ -107,18 +124,21 @@ def main() -> None:
     )
     parser.add_argument("--earlier", metavar="REVISION", help="the third run is megarl at this git revision instead")
     parser.add_argument("--out", type=Path, help="write the numbers as JSON")
+    parser.add_argument("--keep", action="store_true", help="on a GPU: keep the temporary folder, with the logs")
     parser.add_argument("--add", action="store_true", help="keep the other workloads that --out has")
     parser.add_argument("overrides", nargs="*", metavar="section.key=value", help="for megarl")
     options = parser.parse_args()
+    if not options.trl_env.is_dir():
+        parser.error(f"--trl-env={options.trl_env} is not a folder; `make trl` installs TRL")
+    if options.repeats < 1 or (options.block is not None and options.block < 1):
+        parser.error("--repeats and --block must be at least 1")
+    if set(options.workloads) <= gpu_step.GPU_WORKLOADS.keys():
+        return compare_on_a_gpu(options)
     if unknown := [name for name in options.workloads if name not in WORKLOADS]:
         parser.error(f"--workloads: {unknown[0]} is not one of {', '.join(WORKLOADS)}")
     precisions = [*PRECISIONS][: 1 + has_bf16()] if options.precisions == ["auto"] else options.precisions
     if set(precisions) - PRECISIONS.keys():
         parser.error("--precisions takes fp32, bf16 or auto")
-    if options.repeats < 1 or (options.block is not None and options.block < 1):
-        parser.error("--repeats and --block must be at least 1")
-    if not options.trl_env.is_dir():
-        parser.error(f"--trl-env={options.trl_env} is not a folder; `make trl` installs TRL")
     if cores() < CORES:
         parser.error(f"this machine has {cores()} core; the benchmark needs {CORES}")
     os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:CORES])  # for all children too
@@ -138,6 +158,26 @@ def main() -> None:
             options.out.write_text(json.dumps(document, indent=2) + "\n")
     print(table(document))
     if faults := [f"{name}: {fault}" for name, one in document["workloads"].items() for fault in one["unequal"]]:
+        sys.exit("the work was not equal, so these figures don't count:\n" + "\n".join(faults))
+
+
+def compare_on_a_gpu(options: argparse.Namespace) -> None:
+    gpus = record.visible_gpus()
+    if not gpus:
+        raise UserError(f"--workloads {options.workloads[0]} needs a GPU; on CPUs use {', '.join(WORKLOADS)}")
+    file = options.out or record.DEFAULT_FOLDER / record.NAME
+    results = record.Record(file, record.machine(gpus), toy=options.workloads == ["toy"])
+    faults = []
+    with tempfile.TemporaryDirectory(delete=not options.keep) as scratch:
+        for name in options.workloads:
+            work = gpu_step.GPU_WORKLOADS[name]
+            work = replace(work, micro_batches=options.micro_batches or work.micro_batches)
+            folder, trl_env = Path(scratch, name), options.trl_env.resolve()
+            result = gpu_step.compare(work, folder, trl_env, options.repeats, options.overrides, gpus[0].name)
+            results.add("steps", name, result)
+            faults += [f"{name}: {fault}" for fault in gpu_step.unequal(result)]
+    print(step_table(results.read()))
+    if faults:
         sys.exit("the work was not equal, so these figures don't count:\n" + "\n".join(faults))
 
 

@@ -1,10 +1,9 @@
-"""fp8: a layer's products against float64, gradients against the CPU's, and updates at 0.5B and 1.5B parameters."""
+"""fp8: a layer's products against float64, and gradients against the CPU's."""
 
 import torch
 
 from gpu.parity import compare
 from gpu.report import Report
-from gpu.steps import measure
 from megarl.learner.model import FP8_TOKENS, check_precision
 from megarl.types import UserError
 
@@ -21,8 +20,6 @@ def run(report: Report) -> None:
             return
         precision, limits = "bf16", (0.05, 0.2)
     compare(report, precision, limits, FP8_TOKENS)
-    for size in ("toy",) if report.toy else ("0.5B", "1.5B"):
-        measure(report, size, precision, 0.0 if report.toy else min(15.0, report.seconds_left / 4), FP8_TOKENS)
 
 
 def _product(report: Report) -> None:

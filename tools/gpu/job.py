@@ -7,6 +7,7 @@ import random
 import signal
 import socket
 import subprocess
+import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator
@@ -99,6 +100,7 @@ class Job:
 
 
 def file_of(folder: Path, part: str, rank: int, suffix: str) -> Path:
+    part = part.replace(":", "_")
     return folder / (f"{part}.{rank}{suffix}" if rank else f"{part}{suffix}")
 
 
@@ -110,6 +112,7 @@ def supervise(
     folder: Path,
     limit: float,
     show: Callable[[Result], None],
+    interrupted: threading.Event,
 ) -> dict[str, Any]:
     """Run a process for each environment until all have ended, one fails or `limit` seconds are over.
 
@@ -131,6 +134,8 @@ def supervise(
                 outcome = _fault(f"ended with {codes[logs.index(log)]}", log)
             elif None not in codes:
                 outcome = {}
+            elif interrupted.is_set():
+                outcome = _fault("interrupted", logs[codes.index(None)])
             elif time.monotonic() > ends:
                 outcome = _fault(f"stopped after {limit:.0f} s", logs[codes.index(None)])
             elif job and job.has_given_up(part):

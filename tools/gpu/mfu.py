@@ -19,7 +19,5 @@ def run(report: Report) -> None:
                     report.skipped(what, refusal)
                     continue
                 with together(report, what):
-                    measure_on(
-                        mesh, report, what, model, case.precision, 0.0 if report.toy else 3.0, layout | case.keys
-                    )
+                    measure_on(mesh, report, what, model, case.precision, layout | case.keys)
             report_memory_outside_torch(report, mesh, model)

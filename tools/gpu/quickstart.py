@@ -11,6 +11,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from gpu.models import CACHE_BYTES, GPU
 from gpu.report import Report
 from megarl.learner.checks.mismatch_limits import LIMITS
 from megarl.run.metrics_file import read_metrics
@@ -18,6 +19,7 @@ from megarl.run.metrics_file import read_metrics
 CONFIG = Path(__file__).resolve().parents[2] / "configs/quickstart.yaml"
 STEPS, FEW_STEPS, NEEDED = 30, 4, 100
 ONE_DEVICE = ("learner.world_size=1", "learner.tensor_model_parallel_size=1", "rollout.enforce_eager=true")
+SMALL_CACHE = (f"rollout.vllm.kv_cache_memory_bytes={CACHE_BYTES}",) * GPU  # other parts may be using the GPU
 TOY = (
     "run.steps=2",
     "data.eval=null",
@@ -34,7 +36,7 @@ def run(report: Report) -> None:
         if precision == "fp32" and report.seconds_left < NEEDED:
             report.skipped(precision, f"needs {NEEDED} s")
         else:
-            check_run(report, precision, precision, ONE_DEVICE)
+            check_run(report, precision, precision, (*ONE_DEVICE, *SMALL_CACHE))
 
 
 def check_run(report: Report, what: str, precision: str, layout: tuple[str, ...]) -> None:
@@ -70,7 +72,7 @@ def _memory(report: Report, what: str, precision: str, rows: list[dict[str, Any]
         report.number(f"{what}: {name}", median(row[name] for row in rows if name in row), "GiB")
     lent = rows[-1]["memory/lent"]
     report.holds(f"{what}: the learner lends its memory", (lent > 0) == (precision == "bf16"), f"{lent:.3f} GiB")
-    if "memory/gpu_rollout" in rows[-1]:
+    if "memory/gpu_rollout" in rows[-1] and precision == "bf16" and not report.is_crowded:
         generating, updating = (rows[-1][f"memory/gpu_{phase}"] for phase in ("rollout", "update"))
         report.holds(f"{what}: the engine sleeps during updates", updating < generating / 2)
 

@@ -10,6 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+HEALTHY_SHARE = 0.5  # of a limit at which a run is stopped
+
 
 class Report:
     """Writes a part's results. `folder` is for files that parts need; the part should end within `seconds`.
@@ -22,6 +24,8 @@ class Report:
     ) -> None:
         self.file, self.folder, self.dry_run, self.toy = file, folder, dry_run, toy or dry_run
         self.ranks_per_node = ranks_per_node
+        self.pretrained: str | None = None  # the folder of a pretrained model for whole jobs
+        self.is_crowded = False  # whether other parts run at the same time
         self.errors = 0  # exceptions in attempts
         self._rank, self._ends = int(os.environ.get("RANK", 0)), time.monotonic() + seconds
 
@@ -33,8 +37,8 @@ class Report:
         self._write(name=name, value=value, unit=unit, limit=None, holds=None)
 
     def timing(self, name: str, value: float, unit: str) -> None:
-        """Report a time or a rate. At toy size it says nothing about a GPU, and is left out unless the run is dry."""
-        if self.dry_run or not self.toy:
+        """Report a time or a rate. At toy size, or beside other parts, it says nothing; only a dry run keeps it."""
+        if self.dry_run or not (self.toy or self.is_crowded):
             self.number(name, value, unit)
 
     def at_most(self, name: str, value: float, limit: float, unit: str = "", **more: str) -> None:

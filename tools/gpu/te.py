@@ -1,9 +1,8 @@
-"""Transformer Engine in bfloat16: its attention, packed and padded, and updates at 0.5B and 1.5B parameters."""
+"""Transformer Engine in bfloat16: its attention, packed and padded, and with windows and sinks."""
 
 import torch
 
 from gpu.report import Report
-from gpu.steps import measure, measure_sharing
 from megarl.config import LearnerConfig
 from megarl.config.attention import Kernels, missing_kernel
 from megarl.models.architecture import Architecture
@@ -19,11 +18,7 @@ def run(report: Report) -> None:
             with report.attempt(f"attention of {model}"):
                 _windowed_attention(report, model, width, has_sinks)
     else:
-        report.skipped("attention", "needs Transformer Engine and a GPU; the layers below are the local ones")
-    for size in ("toy", "toy, tied") if report.toy else ("0.5B", "1.5B"):
-        measure(report, size, "bf16", 0.0 if report.toy else min(15.0, report.seconds_left / 4))
-    with report.attempt("shared prompts"):
-        measure_sharing(report, "toy" if report.toy else "0.5B")
+        report.skipped("attention", "needs Transformer Engine and a GPU")
 
 
 def _attention(report: Report, packed: bool) -> None:

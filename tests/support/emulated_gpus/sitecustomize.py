@@ -13,9 +13,12 @@ SUPPORT = Path(__file__).parents[1]
 def install():
     import emulated_gpu
 
-    if os.environ.get("MEGARL_PROCESS", "").startswith("engine"):  # and its tensor-parallel workers
+    # An engine with its tensor-parallel workers, or TRL with vLLM in its own process.
+    if os.environ.get("MEGARL_PROCESS", "").startswith("engine") or "gpu_trl.py" in program:
         import emulated_gpu.engine
 
+        if "gpu_trl.py" in program:  # PEFT would import it
+            sys.modules["transformer_engine"] = None
         emulated_gpu.engine.install()
     elif "EMULATED_SHAPES_ONLY" in os.environ:
         emulated_gpu.install(values=False)
