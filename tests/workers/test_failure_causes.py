@@ -27,6 +27,8 @@ ROOT = Path(megarl.__file__).parent
 MISLEADING = "ValueError: not ready within, stuck, CUDA IPC failed, Broken pipe, was killed by SIGPROF"
 # The functions that may look into a message, and whose text it is.
 READS_TEXT = {
+    "sleep_beside_other_programs": "vLLM: less memory is free after a sleep",
+    "sleep_without_assertion": "likewise",
     "_as_user_error": "datasets: a subset must be named",
     "is_loss_of_a_rank": "gloo, NCCL and the store: a peer is gone",
     "load_function": "the dynamic loader: no address space is left",
