@@ -483,6 +483,14 @@ def test_rows_with_unusable_tests_are_skipped_and_listed_also_outside_the_sample
         check_reward(config, "eval", {"eval": problems_of(rows)})
 
 
+def test_an_empty_program_is_tried_on_every_evaluation_row():
+    problems = problems_of([{"tests": HARD}] * 5 + [{"tests": "assert 1"}] + [{"tests": HARD}] * 6)
+    with collecting() as findings, accepting([Harmful.FAULTY_TESTS]):
+        check_reward(code_config(check_rows=1), "eval", {"eval": problems})
+    counts, unusable, *_ = findings
+    assert "an empty attempt passes 0" in counts.message and "1 of 12 rows of data.eval" in unusable.message
+
+
 def test_doctor_lists_the_faulty_rows_of_all_and_its_advice_leaves_them_out():
     config, problems = code_config(check_rows=0), problems_of([GOOD, {"tests": "assert 1"}, GOOD, UNSOLVED])
     data = CheckedData({"train": problems}, {})

@@ -161,8 +161,9 @@ def _unusable_rows(
 ) -> dict[int, str]:
     """Try reward.code.check_rows rows of each source, and a row for each module that tests import. Report the counts.
 
-    Returns place -> reason for the rows whose tests are unusable. If an empty program passes a row of the sample, it
-    is tried on the whole source. Raises HarmfulFinding if most of a sample is faulty.
+    Returns place -> reason for the rows whose tests are unusable. An empty program is tried on all rows of an
+    evaluation set, and of a training source in whose sample it passes. Raises HarmfulFinding if most of a sample is
+    faulty.
     """
     code = config.reward.code
     where = f"data.{split}"
@@ -174,22 +175,27 @@ def _unusable_rows(
         result = validate(problems, tried, attempts)
         tested.add_faults(split, problems, result)
         counts = f"reward.name=code on {len(tried)} of {len(places)} rows of {source} ({where}): {result}"
-        if not (faults := result.faults):
-            note(counts, "reward.code")
-            continue
-        ((cause, count),) = Counter(faults.values()).most_common(1)
-        first = problems[min(place for place in faults if faults[place] == cause)].id
-        message = f"{counts}. Commonest cause ({count}, first in {first}): {cause}; {fix_for(cause)}"
-        if len(faults.keys() & sample) > len(sample) / 2:
-            harmful(Harmful.FAULTY_TESTS, message, "reward.code")
-        else:
-            warn(ADVICE, message, "reward.code")
+        _report_sample(counts, problems, result.faults, sample)
         unusable |= result.broken | result.vacuous
-        if result.vacuous:
+        if result.vacuous or split == "eval":
             others = validate(problems, {*places} - tried, attempts, with_solutions=False)
             tested.add_faults(split, problems, others)
             unusable |= others.faults
     return dict(sorted(unusable.items()))
+
+
+def _report_sample(counts: str, problems: Problems, faults: dict[int, str], sample: set[int]) -> None:
+    """Show the counts of a source's sample with its commonest fault. Raises HarmfulFinding if most of it is faulty."""
+    if not faults:
+        note(counts, "reward.code")
+        return
+    ((cause, count),) = Counter(faults.values()).most_common(1)
+    first = problems[min(place for place in faults if faults[place] == cause)].id
+    message = f"{counts}. Commonest cause ({count}, first in {first}): {cause}; {fix_for(cause)}"
+    if len(faults.keys() & sample) > len(sample) / 2:
+        harmful(Harmful.FAULTY_TESTS, message, "reward.code")
+    else:
+        warn(ADVICE, message, "reward.code")
 
 
 def _skipped_rows(config: Config, split: str, problems: Problems, faults: dict[int, str]) -> list[Unusable]:
