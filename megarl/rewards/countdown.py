@@ -10,7 +10,7 @@ import re
 from collections import Counter
 from fractions import Fraction
 
-from megarl.rewards.extraction import boxed_answer
+from megarl.rewards.boxes import boxed_answer
 
 MAX_CHARACTERS = 256
 MAX_NESTING = 32

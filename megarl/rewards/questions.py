@@ -8,7 +8,8 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from megarl.rewards import choices, math
-from megarl.rewards.extraction import boxed_answer, from_last_statement, lenient_answer
+from megarl.rewards.boxes import boxed_answer
+from megarl.rewards.extraction import from_last_statement, lenient_answer
 from megarl.rewards.math.guards import MAX_LIST_CHARACTERS
 from megarl.rewards.math.lists import is_balanced, split_answers
 from megarl.rewards.math.prose import is_copy

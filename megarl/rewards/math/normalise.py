@@ -56,6 +56,7 @@ def _primes(match: re.Match[str]) -> str:
 _SPELLING: tuple[tuple[re.Pattern[str], str | Callable[[re.Match[str]], str]], ...] = tuple(
     (re.compile(pattern), replacement)
     for pattern, replacement in (
+        (r"(?i)^ ?(?:negative|minus) (?=[0-9.$€£\\])", "-"),
         (r"√\s*(?:\(([^()]*)\)|([0-9.]+|[A-Za-z]))", r"\\sqrt{\1\2}"),
         (r"∛\s*(?:\(([^()]*)\)|([0-9.]+|[A-Za-z]))", r"\\sqrt[3]{\1\2}"),
         (r"\^\s*\{\s*\\circ\s*\}", r"^\\circ"),

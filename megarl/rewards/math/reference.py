@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 
-from megarl.rewards.extraction import TAIL, boxed_answer, expressions
+from megarl.rewards.boxes import boxed_answer
 from megarl.rewards.math.cells import cell_value
+from megarl.rewards.math.stated import TAIL, values_in
 from megarl.rewards.math.stored import unpacked
-from megarl.rewards.math.units import is_measure
 
 _BETWEEN_BOXES = re.compile(r"\}[^.\n{}]{0,40} and [^.\n{}]{0,40}(?=\\boxed)")  # both are then required
 _GSM8K = re.compile(r"(?:^|\s)#### *(\S.*)\s*\Z")
@@ -43,30 +43,36 @@ def reference_answer(reference: str) -> str:
 
 def _stated(text: str) -> str | None:
     """Return the value of the last sentence that has one, with its unit; None if the text is no such statement."""
-    found = expressions(text)
-    prose = text  # with the expressions blanked out, so that positions stay
-    for start, end, _ in found:
-        prose = prose[:start] + "\0" * (end - start) + prose[end:]
+    values = values_in(text)
+    prose = text  # with the values blanked out, so that positions stay
+    for value in values:
+        prose = prose[: value.start] + "\0" * (value.end - value.start) + prose[value.end :]
     anchors = [match.start() for match in re.finditer(r"(?i)answer[^.\0]*\0", prose)]
     last = anchors[-1] if anchors else prose.rfind("\0")
     begin = max((stop.end() for stop in _STOP.finditer(prose, 0, last)), default=0)
     stop = _STOP.search(prose, prose.find("\0", last))
     finish = stop.start() if stop else len(prose)
     groups: list[tuple[int, int, str]] = []
-    for start, end, value in (each for each in found if begin <= each[0] < finish):
-        unit = re.match(r" ?((?:square |cubic )?[A-Za-z°/]+(?:\^[23]| per [a-z]+)?)(?![^\s.,;])", prose[end:])
-        if unit and is_measure(unit[1]) and not re.match(r" in \w", prose[end:]):
-            end, value = end + unit.end(), rf"{value}\text{{ {unit[1]}}}"
-        elif not re.match(r"[\s.,;*。]|$", prose[end:]):
-            return None  # a formula without delimiters, of which this is only the start
+    for value in (value for value in values if begin <= value.start < finish):
+        if not re.match(r"[\s.,;*。]|$", prose[value.end :]):
+            return None
+        start, content = value.start, value.text
         if groups and _JOINED.fullmatch(prose, groups[-1][1], start):
             start, _, before = groups.pop()
-            value = f"{before}, {value}"
-        groups.append((start, end, value))
+            content = f"{before}, {content}"
+        groups.append((start, value.end, content))
     stated = [group for group in groups if _STATED.search(prose, max(begin, group[0] - 30), group[0])]
     if not stated and len(groups) == 1 and len(prose[begin : groups[0][0]].split()) > (1 if text.endswith(".") else 2):
         stated = groups
-    if not stated or _FORMULA.search(prose, begin, finish) or _QUALIFIER.search(prose, begin, stated[-1][0]):
+    is_qualified = any(
+        value.is_qualified and start <= value.start < finish for start, *_ in stated[-1:] for value in values
+    )
+    if (
+        is_qualified
+        or not stated
+        or _FORMULA.search(prose, begin, finish)
+        or _QUALIFIER.search(prose, begin, stated[-1][0])
+    ):
         return None
     if re.match("[^,;]*\0", prose[stated[-1][1] : finish]):  # 3 hours 20 minutes
         return None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from functools import lru_cache
 
 # Names of each unit, the canonical one first. Other text after a number is a unit too, equal to its plural.
 _SYNONYMS = (
@@ -88,9 +89,14 @@ def split_unit(text: str, expected: str = "") -> tuple[str, str]:
     return value, unit
 
 
+@lru_cache(maxsize=4096)
 def is_measure(text: str) -> bool:
     """Whether the text is a known unit, or a factor such as million."""
-    return text.casefold() in (*_SCALES, "dozen") or "_" not in (unit_named(text) or "_")
+    return is_scale(text) or "_" not in (unit_named(text) or "_")
+
+
+def is_scale(word: str) -> bool:
+    return word.casefold().removesuffix("s") in (*_SCALES, "dozen", *"万亿百千")
 
 
 def bracketed_unit(match: re.Match[str]) -> str:

@@ -2,7 +2,8 @@ from fractions import Fraction
 
 import pytest
 
-from megarl.rewards.extraction import boxed_answer, lenient_answer
+from megarl.rewards.boxes import boxed_answer
+from megarl.rewards.extraction import lenient_answer
 from megarl.rewards.math.lists import match_lists, split_answers
 from megarl.rewards.math.normalise import unit_of
 
@@ -122,12 +123,12 @@ def test_boxes_joined_by_a_comma_and_or_or_are_one_answer(text, answer):
         ("It makes 12 500 in all", "12 500"),
         ("Das ergibt 7,25.", "7,25"),
         ("We get 3 and then 4 and then 7.", "7"),
-        ("So the total is 3 + 4 = 7 dollars", "7"),
+        ("So the total is 3 + 4 = 7 dollars", r"7\text{ dollars}"),
         ("The answer: 3 + 4 = 7", "3 + 4 = 7"),
-        (r"Hence \( x^2 \) it is, in 2 ways", "2"),
+        (r"Hence \( x^2 \) it is, in 2 ways", "x^2"),
         ("It is \\[ \\frac{3}{4} \\]", r"\frac{3}{4}"),
         ("$$x = 5$$", "x = 5"),
-        ("It costs $5.", "5"),
+        ("It costs $5.", "$5"),
         ("The answer is $18, because she earns $36 in two weeks", "$18"),
         ("The answer is $20 - $5 = $15.", "$20 - $5 = $15"),
         ("The answer is $ x + 1 $, as $y$ is 2", "x + 1"),
@@ -142,7 +143,7 @@ def test_boxes_joined_by_a_comma_and_or_or_are_one_answer(text, answer):
         ("<think>It is 5.</think> Done.", None),
         ("<think>Answer: 5</think> <answer> 9 </answer> or 8", "9"),
         ("<answer>(1) Al is a knight\n(2) Bo is a knave</answer>", "(1) Al is a knight\n(2) Bo is a knave"),
-        ("<answer>Janet makes $18 every 2 days.</answer>", "18"),
+        ("<answer>Janet makes $18 every 2 days.</answer>", "$18"),
         ("<answer>The sum of 3 and 4 is 7</answer>", "7"),
         ("Answer: it is 5 or maybe 7", "5, 7"),
         ("Final answer: 5\nWait, the answer is 7. So the answer is correct.", "7"),

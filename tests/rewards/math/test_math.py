@@ -2,7 +2,7 @@ import time
 
 import pytest
 
-from megarl.rewards.extraction import boxed_answer as extract_answer
+from megarl.rewards.boxes import boxed_answer as extract_answer
 from megarl.rewards.math import fast_verdict, math_verify_verdict
 from megarl.rewards.math.guards import guard
 from megarl.rewards.math.normalise import normalise

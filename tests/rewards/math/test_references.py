@@ -12,7 +12,8 @@ from reference_forms import RIGHT, WRONG
 from megarl.config import parse_config
 from megarl.data.problems import Problem, Problems
 from megarl.loop.preflight import check_reward
-from megarl.rewards.extraction import boxed_answer, lenient_answer
+from megarl.rewards.boxes import boxed_answer
+from megarl.rewards.extraction import lenient_answer
 from megarl.rewards.math import fast_verdict, math_verify_verdict, plain, reference_answer
 from megarl.rewards.math.guards import guard
 from megarl.rewards.pool import RewardPool
