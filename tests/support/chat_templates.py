@@ -24,7 +24,8 @@ _JSON_CALLS = (
 )
 _XML_CALLS = (
     "{% for c in m.tool_calls or [] %}<tool_call>\n<function={{ c.function.name }}>\n"
-    "{% for k, v in c.function.arguments.items() %}<parameter={{ k }}>\n{{ v }}\n</parameter>\n{% endfor %}"
+    "{% for k, v in c.function.arguments.items() %}<parameter={{ k }}>\n"
+    "{{ v | tojson if v is iterable and v is not string else v }}\n</parameter>\n{% endfor %}"
     "</function>\n</tool_call>{% endfor %}"
 )
 
@@ -61,7 +62,8 @@ TEMPLATES = {
         "{% if m.role == 'assistant' %}<|assistant|>\n" + _THOUGHT + "<think>"
         "{{ thought if loop.index0 > at.user else '' }}</think>{{ said }}"
         "{% for c in m.tool_calls or [] %}<tool_call>{{ c.function.name + '\n' }}"
-        "{% for k, v in c.function.arguments.items() %}<arg_key>{{ k }}</arg_key><arg_value>{{ v }}</arg_value>"
+        "{% for k, v in c.function.arguments.items() %}<arg_key>{{ k }}</arg_key>"
+        "<arg_value>{{ v if v is string else v | tojson }}</arg_value>"
         "{% endfor %}</tool_call>{% endfor %}"
         "{% elif m.role == 'tool' %}<|observation|>\n{{ m.content }}"
         "{% elif m.role in ('user', 'system') %}<|{{ m.role }}|>\n{{ m.content }}{% endif %}{% endfor %}"
@@ -129,6 +131,10 @@ TEMPLATES = {
     ),
     # writes results into the assistant's turn, by their calls' names; without thinking, a prompt has an empty channel
     "gemma4": (
+        "{% macro value(v) %}{% if v is string %}<|\"|>{{ v }}<|\"|>{% elif v is mapping %}{{ '{' }}"
+        "{% for k, inner in v.items() %}{{ k }}:{{ value(inner) }}{{ '' if loop.last else ',' }}{% endfor %}}"
+        "{% elif v is iterable %}[{% for inner in v %}{{ value(inner) }}{{ '' if loop.last else ',' }}{% endfor %}]"
+        "{% else %}{{ v | tojson }}{% endif %}{% endmacro %}"
         "{{ bos_token }}" + _LAST_USER + "{% set turn = namespace(is_open=false, calls=[]) %}"
         "{% if tools %}<|turn>system\n<|tool>{{ tools | tojson }}<tool|><turn|>\n{% endif %}"
         "{% for m in messages %}{% if m.role == 'tool' %}{% if turn.calls %}"
@@ -139,9 +145,8 @@ TEMPLATES = {
         "{% endif %}{% if m.reasoning_content and loop.index0 > at.user %}"
         "<|channel>thought\n{{ m.reasoning_content }}\n<channel|>{% endif %}"
         "{% set turn.calls = m.tool_calls or [] %}{% set turn.is_open = turn.calls | length > 0 %}"
-        "{% for c in turn.calls %}<|tool_call>call:{{ c.function.name + '{' }}"
-        "{% for k, v in c.function.arguments.items() %}{{ k }}:"
-        "{{ '<|\"|>' + v + '<|\"|>' if v is string else v }}{{ '' if loop.last else ',' }}{% endfor %}}<tool_call|>"
+        "{% for c in turn.calls %}<|tool_call>call:{{ c.function.name }}{{ value(c.function.arguments) }}"
+        "<tool_call|>"
         "{% endfor %}{% if not turn.calls %}{{ m.content.split('<channel|>')[-1] }}<turn|>\n"
         "{% elif loop.last %}{{ m.content }}<|tool_response>{% endif %}{% endif %}{% endfor %}"
         "{% if add_generation_prompt and not turn.is_open %}<|turn>model\n"

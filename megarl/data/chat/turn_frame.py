@@ -87,10 +87,18 @@ def role_tokens(data: DataConfig, tokenizer: Any) -> dict[str, int]:
 
 def probe_call(data: DataConfig, tokenizer: Any) -> str:
     """Return the assistant's turn in which it calls TOOL with the text ANSWER; empty if the template writes none."""
+    call = written_call(data, tokenizer, {"text": ANSWER})
+    return call if ANSWER in call else ""
+
+
+def written_call(data: DataConfig, tokenizer: Any, arguments: dict[str, Any]) -> str:
+    """Return the assistant's turn in which it calls TOOL with these arguments, as the template writes it."""
+    calling = _calling(TOOL_NAME)
+    calling["tool_calls"][0]["function"]["arguments"] = arguments
     prompt = try_render(data, tokenizer, [QUESTION], True, [TOOL])
-    whole = try_render(data, tokenizer, [QUESTION, _calling(TOOL_NAME)], False, [TOOL])
+    whole = try_render(data, tokenizer, [QUESTION, calling], False, [TOOL])
     shared = commonprefix([prompt.removesuffix(frame(data, tokenizer).opened), whole])
-    return whole[len(shared) :].rstrip() if ANSWER in whole else ""
+    return whole[len(shared) :].rstrip()
 
 
 def called_tools(data: DataConfig, tokenizer: Any, text: str) -> list[str]:

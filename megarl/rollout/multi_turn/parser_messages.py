@@ -37,6 +37,7 @@ class ParseTurn(NamedTuple):
     tools: Sequence[dict[str, Any]]
     format: Format | None = None  # of the request that the turn answers
     cpu_seconds: float = 10.0  # its budget
+    as_served: bool = False  # whether the arguments are those that `vllm serve` would give
 
 
 class Parsed(NamedTuple):

@@ -23,6 +23,13 @@ from pydantic import ValidationError
 
 from megarl.environments.messages import BadRequest, ReadRequest, WriteReply
 from megarl.rollout.engines.vllm_releases import parse_in_linear_time
+from megarl.rollout.multi_turn.argument_values import (
+    CORRECTED,
+    QUOTED,
+    WITH_QUOTES,
+    typed_arguments,
+    with_marked_quotes,
+)
 from megarl.rollout.multi_turn.parser_messages import Parsed, ParseTurn, Setup
 from megarl.runtime.messages.error_text import first_line
 from megarl.types import UserError
@@ -65,6 +72,16 @@ def _parser_class(tool: str | None, reasoning: str | None) -> Any:
     return ParserManager.get_parser(tool, reasoning, enable_auto_tools=True)
 
 
+def _take_schemas(tools: Any) -> dict[str, Any]:
+    """Remove the parameters from a request's tools, so that the parser converts no value; return them by name."""
+    schemas = {}
+    for tool in tools or ():
+        function = getattr(tool, "function", tool)  # the Responses API has no such level
+        if hasattr(function, "parameters"):
+            schemas[function.name], function.parameters = function.parameters, {}
+    return schemas
+
+
 class _Server:
     """vLLM's API servers are imported only for the first request of an agent."""
 
@@ -86,6 +103,7 @@ class _Server:
 
     def _parse(self, turn: ParseTurn, tool: str | None, reasoning: str | None) -> Parsed:
         from vllm.entrypoints.openai.chat_completion.protocol import ChatCompletionRequest
+        from vllm.tool_parsers.utils import coerce_to_schema_type
 
         if turn.format:
             request, kwargs = pickle.loads(turn.format.request), turn.format.template_kwargs
@@ -93,11 +111,18 @@ class _Server:
             tools = [{"type": "function", "function": one.get("function", one)} for one in turn.tools]
             offered: dict[str, Any] = {"tools": tools, "tool_choice": "auto"} if tools else {}
             request, kwargs = ChatCompletionRequest(messages=[], model="policy", **offered), self._setup.template_kwargs
+        schemas = _take_schemas(request.tools) if tool in CORRECTED and not turn.as_served else None
+        text = with_marked_quotes(turn.text) if schemas is not None and tool in WITH_QUOTES else turn.text
         parser = _parser_class(tool, reasoning)(self._setup.tokenizer, request.tools, chat_template_kwargs=kwargs)
         began = time.process_time()
         try:
             with _cpu_budget(turn.cpu_seconds):
-                thought, content, calls = parser.parse(turn.text, request, enable_auto_tools=True)
+                thought, content, calls = parser.parse(text, request, enable_auto_tools=True)
+                if tool and schemas is not None:
+                    for call in calls or ():
+                        call.arguments = typed_arguments(
+                            call.arguments, schemas.get(call.name), tool, coerce_to_schema_type
+                        )
             found: list[tuple[str, ...]] = [
                 (call.name, call.arguments, *([call.id] if call.id and call.id in turn.text else []))
                 for call in calls or ()
@@ -107,6 +132,8 @@ class _Server:
         except Exception:  # a policy in training may write anything: that is text, not a failure
             traceback.print_exc()
             return Parsed(None, turn.text, [], time.process_time() - began)
+        if text != turn.text:
+            thought, content = (part and part.replace(QUOTED, "") for part in (thought, content))
         # JSON can spell a lone surrogate, which no reply and no later prompt could hold.
         encodable = [tuple(part.encode(errors="replace").decode() for part in call) for call in found]
         return Parsed(thought, content, encodable, time.process_time() - began)
