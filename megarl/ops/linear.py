@@ -94,11 +94,11 @@ def listed_logprobs(
     """Return (the targets' log-probs f32[T], entropies f32[T], the log-probs of each row's `listed` tokens f32[T, K]).
 
     The distribution is softmax(hidden @ weight.T / temperature), and all results are differentiable. `listed` holds
-    global token ids, i64[T, K], on the CPU, and `keep` must then be on the CPU too. Without `listed`, K is 0. With
-    `entropy_of_kept`, the entropies too are renormalised over `support`, and have no gradient. The other arguments are
-    those of `linear_logprob`.
+    global token ids, i64[T, K], on the CPU, and `keep` must then be on the CPU too. Without `listed`, K is 0. Listed
+    log-probs are renormalised over `support` like the targets', so only those inside it have a meaning. With
+    `entropy_of_kept`, the entropies too are renormalised, and have no gradient. The other arguments are those of
+    `linear_logprob`.
     """
-    assert support is None or listed is None, "listed tokens are not renormalised"
     shard = VocabularySlice(len(weight), tp_group, vocab_size)
     listed_count = 0 if listed is None else listed.size(1)
     sampling_masks = Entries(support, keep, shard.start, shard.valid) if support else None
@@ -109,14 +109,12 @@ def listed_logprobs(
         listed_entries = Entries((listed_rows, listed.flatten()), keep, shard.start, shard.valid)
     scaling = (1.0 / temperature, soft_cap)
     masks = (sampling_masks, grammar_masks)
-    logprob, entropy, kept_entropy, relative_logprobs = _LinearLogprob.apply(
+    logprob, entropy, kept_entropy, of_listed = _LinearLogprob.apply(
         hidden, weight, targets, keep, shard, scaling, logits_dtype, masks, listed_entries, listed_count
     )
     if entropy_of_kept:
         entropy = kept_entropy
-    if not listed_count:
-        return logprob, entropy, relative_logprobs  # f32[T, 0]
-    return logprob, entropy, logprob[:, None] + relative_logprobs
+    return logprob, entropy, of_listed
 
 
 class VocabularySlice:
@@ -162,14 +160,14 @@ class VocabularySlice:
 class _LinearLogprob(torch.autograd.Function):
     """The autograd function of `listed_logprobs`, which computes the logits tile by tile in both passes.
 
-    Its last result is the listed tokens' log-probs minus the target's, because this difference is linear in the
+    A listed token's log-prob is differentiated as the target's plus their difference, which is linear in the
     soft-capped logits.
     """
 
     @staticmethod
     def forward(ctx: Any, hidden, weight, targets, keep, shard, scaling, logits_dtype, masks, listed, listed_count):  # type: ignore[no-untyped-def]
         """Return the targets' log-probs, the entropies of all and of the kept tokens, f[T] each, and the listed tokens'
-        log-probs minus the target's, f[T, K].
+        log-probs, f[T, K].
 
         The logits hidden @ weight.T are computed one tile at a time and are not saved for the backward pass. Their
         statistics are merged over the tensor-parallel ranks. Rows where `keep` is False are 0 in all results.
@@ -211,14 +209,13 @@ class _LinearLogprob(torch.autograd.Function):
         shard_stats = ops.merge_stats(stats, inv_temperature)
         merged, kept_stats = shard.merge_with_kept(shard_stats, sampling_masks, table, inv_temperature)
         logprob, entropy, log_sum = ops.normalise(merged, inv_temperature)
-        kept_entropy = entropy
+        kept_entropy, kept_log_sum = entropy, log_sum
         if sampling_masks:
             logprob, kept_entropy, kept_log_sum = ops.normalise(kept_stats, inv_temperature)
             ctx.kept_softmax = kept_stats[:, 0].clone(), kept_log_sum
         if find_listed:  # a log-prob is (logit - the largest logit) / temperature - log_sum
-            relative_logprobs = (_select_rows(shard.sum(listed_values), rows) - merged[:, :1]) * inv_temperature
-            relative_logprobs = relative_logprobs - (log_sum + logprob)[:, None]
-            listed_values = spread(relative_logprobs, rows, len(hidden))
+            scaled = (_select_rows(shard.sum(listed_values), rows) - kept_stats[:, :1]) * inv_temperature
+            listed_values = spread(scaled - kept_log_sum[:, None], rows, len(hidden))
 
         ctx.save_for_backward(hidden, weight, kept_targets, rows, merged[:, 0].clone(), log_sum, entropy)
         ctx.listed = listed
@@ -243,6 +240,14 @@ class _LinearLogprob(torch.autograd.Function):
         kept_hidden = _select_rows(hidden, rows)
         grad_logprob = torch.zeros_like(log_sum) if grad_logprob is None else _select_rows(grad_logprob, rows)
         grad_entropy = None if grad_entropy is None else _select_rows(grad_entropy, rows)
+        find_listed = None
+        if grad_listed is not None and ctx.listed:
+            find_listed = ctx.listed.tile_lookup(*tile("backward", hidden.device), hidden.device)
+            grad_of_rows = _select_rows(grad_listed, rows).sum(1)
+            grad_logprob = grad_logprob + grad_of_rows
+            # These are the differences' gradients with respect to the soft-capped logits.
+            grad_capped_listed = (grad_listed * ctx.inv_temperature).flatten()
+            grad_capped_target = -grad_of_rows * ctx.inv_temperature
         grad_hidden = torch.zeros(kept_hidden.shape, dtype=log_sum.dtype, device=hidden.device)
         main_grad = getattr(weight, "main_grad", None) if ctx.needs_input_grad[1] else None
         grad_weight = main_grad
@@ -259,14 +264,9 @@ class _LinearLogprob(torch.autograd.Function):
         sampling_masks = None
         if support:  # the log-probs' gradient then reaches only the kept logits, and is added after `logit_grad`
             sampling_masks = SamplingMasks(support, (height, width), hidden.device, ctx.soft_cap)
-            kept_rows = KeptRows(kept_targets, *ctx.kept_softmax, grad_logprob)
+            kept_max_logit, kept_log_sum = ctx.kept_softmax
+            kept_rows = KeptRows(kept_targets, kept_max_logit, kept_log_sum, grad_logprob)
             grad_logprob = torch.zeros_like(grad_logprob)
-        find_listed = None
-        if grad_listed is not None and ctx.listed:
-            find_listed = ctx.listed.tile_lookup(height, width, hidden.device)
-            # These are the last result's gradients with respect to the soft-capped logits.
-            grad_capped_listed = (grad_listed * ctx.inv_temperature).flatten()
-            grad_capped_target = -_select_rows(grad_listed, rows).sum(1) * ctx.inv_temperature
         for columns in cuts(shard.valid, width):
             for tile_rows in cuts(len(kept_hidden), height):
                 tile_hidden = kept_hidden[tile_rows]
@@ -288,6 +288,7 @@ class _LinearLogprob(torch.autograd.Function):
                     )
                     target_column = target_column.clamp(0, logits.size(1) - 1)[:, None]
                     target_term = target_term[:, None] * soft_cap_slope(logits.gather(1, target_column), ctx.soft_cap)
+                rounded = grad_buffer[: len(logits), : logits.size(1)]
                 grad_logits = ops.logit_grad(
                     logits,
                     kept_targets[tile_rows],
@@ -298,7 +299,7 @@ class _LinearLogprob(torch.autograd.Function):
                     None if grad_entropy is None else grad_entropy[tile_rows],
                     shard.start + columns.start,
                     ctx.inv_temperature,
-                    grad_buffer[: len(logits), : logits.size(1)],
+                    logits.to(log_sum.dtype) if find_listed else rounded,  # the listed terms may nearly cancel it
                     soft_cap=ctx.soft_cap,
                 )
                 if sampling_masks:
@@ -306,6 +307,7 @@ class _LinearLogprob(torch.autograd.Function):
                 if find_listed:
                     grad_logits.index_put_(tile_index, listed_term.to(grad_logits.dtype), accumulate=True)
                     grad_logits.scatter_add_(1, target_column, target_term.to(grad_logits.dtype))
+                    grad_logits = rounded.copy_(grad_logits)
                 add_product(grad_hidden[tile_rows], grad_logits, weight[columns])
                 if grad_weight is not None:
                     add_product(grad_weight[columns], grad_logits.t(), tile_hidden)

@@ -14,12 +14,14 @@ from torch import Tensor
 
 from megarl.ops.implementation import implementation
 from megarl.ops.linear import VocabularySlice, add_product, cuts, linear_logits, spread
+from megarl.ops.listed_tokens import ListedTokens, Softmax
 from megarl.ops.sampling_masks import Bitmasks, Entries, KeptRows, SamplingMasks
 from megarl.ops.transfer import upload
 from megarl.ops.tuning import tile, whole_rows
 
-# Takes a tile's log-probs, its entropies, and its slice of the kept tokens. Returns the sum of those tokens' losses.
-TileLoss = Callable[[Tensor, Tensor, slice], Tensor]
+# Takes a tile's log-probs, its entropies, its slice of the kept tokens and, if tokens are listed, their log-probs.
+# Returns the sum of the tile's losses.
+TileLoss = Callable[..., Tensor]
 
 
 class _KeptGradient(NamedTuple):
@@ -45,7 +47,8 @@ def linear_loss(
     support: tuple[Tensor, Tensor] | None = None,
     allowed: tuple[Tensor, Tensor] | None = None,
     soft_cap: float | None = None,
-) -> tuple[Tensor, Tensor, Tensor]:
+    listed: Tensor | None = None,
+) -> tuple[Tensor, ...]:
     """Return (the targets' log-probs f32[T], entropies f32[T], the sum of `loss` over all tiles of the logits).
 
     The log-probs and entropies are those of `linear_logprob`, but only the sum is differentiable. This call already
@@ -56,6 +59,8 @@ def linear_loss(
         loss: a torch function in which no token affects another's gradient. It must be the same on all ranks of
             `tp_group`.
         scale: f32[], the factor by which the sum will be multiplied before its backward pass. Default: 1.
+        listed: i64[T, K], global token ids, distinct within a row and inside its masks, or -1 for no token. The loss
+            also gets their log-probs, f32[T, K], which are returned before the sum.
 
     The other arguments are those of `linear_logprob`.
     """
@@ -73,6 +78,7 @@ def linear_loss(
     rows = upload(torch.cat([rows, rows.new_zeros(-kept_count % height)]), device)  # padded to whole blocks
     kept_hidden = hidden.detach()[rows].contiguous()  # a copy, which `_Tile.backward` overwrites with its gradient
     kept_targets = targets[rows]
+    kept_ids = None if listed is None else torch.cat([kept_targets[:, None], listed[rows]], dim=1)
 
     tile_height = whole_rows(len(weight), height, tile("loss", device))  # the same on all ranks
     logits = _Tile(min(tile_height, len(rows)), weight.detach(), shard, logits_dtype, 1.0 / temperature, soft_cap)
@@ -83,22 +89,27 @@ def linear_loss(
         grad_weight = torch.zeros(weight.shape, dtype=logits.accumulation_dtype, device=device)
     empty = torch.empty(0, dtype=logits.accumulation_dtype, device=device)  # lets torch.cat work if no token is kept
     logprobs, entropies, losses = [empty], [empty], [empty]
+    listed_logprobs = [] if listed is None else [empty.view(0, listed.size(1))]
     for tile_rows in cuts(kept_count, tile_height):
         stats, kept_stats = logits.fill(kept_hidden, kept_targets, tile_rows, grammar_masks, sampling_masks)
         logprob, entropy, log_sum = logits.ops.normalise(stats, logits.inv_temperature)
+        kept_log_sum = log_sum
         if sampling_masks:
             logprob, _, kept_log_sum = logits.ops.normalise(kept_stats, logits.inv_temperature)
-        leaves = logprob.detach().requires_grad_(), entropy.detach().requires_grad_()
-        tile_loss = loss(*leaves, tile_rows)
-        grad_logprob, grad_entropy = torch.autograd.grad(tile_loss, leaves, scale, allow_unused=True)
-        grad_logprob = torch.zeros_like(logprob) if grad_logprob is None else grad_logprob
+        listed_tokens = None
+        if kept_ids is not None:
+            listed_tokens = logits.listed(kept_ids[tile_rows], Softmax(kept_stats[:, 0], kept_log_sum))
+            listed_logprobs.append(listed_tokens.logprobs[:, 1:])
+        tile_loss, grad_logprob, grad_entropy = _differentiate(loss, tile_rows, scale, logprob, entropy, listed_tokens)
+        if listed_tokens and grad_entropy is not None:
+            listed_tokens.add_entropy_gradient(Softmax(stats[:, 0], log_sum), entropy, grad_entropy)
         kept_terms = []
         if sampling_masks:  # the log-probs' gradient then reaches only the kept logits
             kept_rows = KeptRows(kept_targets[tile_rows], kept_stats[:, 0], kept_log_sum, grad_logprob)
             kept_terms = logits.kept_gradients(sampling_masks, tile_rows, kept_rows)
             grad_logprob = torch.zeros_like(grad_logprob)
         token_inputs = kept_targets[tile_rows], stats[:, 0].contiguous(), log_sum, entropy, grad_logprob, grad_entropy
-        logits.backward(token_inputs, kept_terms, kept_hidden[tile_rows], grad_weight)
+        logits.backward(token_inputs, kept_terms, listed_tokens, kept_hidden[tile_rows], grad_weight)
         logprobs.append(logprob)
         entropies.append(entropy)
         losses.append(tile_loss.detach()[None])
@@ -109,7 +120,27 @@ def linear_loss(
         hidden, weight, torch.cat(losses), (scale, rows, shard.sum(kept_hidden[:kept_count]), returned_grad_weight)
     )
     logprob_and_entropy = spread(torch.cat(logprobs + entropies).view(2, kept_count).t(), rows, len(hidden))
-    return logprob_and_entropy[:, 0], logprob_and_entropy[:, 1], total
+    if listed is None:
+        return logprob_and_entropy[:, 0], logprob_and_entropy[:, 1], total
+    return *logprob_and_entropy.unbind(1), spread(torch.cat(listed_logprobs), rows, len(hidden)), total
+
+
+def _differentiate(
+    loss: TileLoss, rows: slice, scale: Tensor, logprob: Tensor, entropy: Tensor, listed: ListedTokens | None
+) -> tuple[Tensor, Tensor, Tensor | None]:
+    """Return (a tile's loss, its gradient by each row's log-probs, that by the entropies or None).
+
+    The gradients are multiplied by `scale`. `listed` gets that of its own log-probs, and the first includes it.
+    """
+    values = [logprob, entropy] if listed is None else [logprob, entropy, listed.logprobs[:, 1:]]
+    leaves = [value.detach().requires_grad_() for value in values]
+    tile_loss = loss(leaves[0], leaves[1], rows, *leaves[2:])
+    grad_logprob, grad_entropy, *grad_listed = torch.autograd.grad(tile_loss, leaves, scale, allow_unused=True)
+    if grad_logprob is None:
+        grad_logprob = torch.zeros_like(logprob)
+    if listed:
+        grad_logprob = listed.add_logprob_gradient(grad_logprob, *grad_listed)
+    return tile_loss, grad_logprob, grad_entropy
 
 
 class _Tile:
@@ -178,6 +209,10 @@ class _Tile:
         shard_stats = self.ops.merge_stats(torch.cat(stats).view(len(column_slices), -1, 4), self.inv_temperature)
         return self.shard.merge_with_kept(shard_stats, sampling_masks, table, self.inv_temperature)
 
+    def listed(self, ids: Tensor, softmax: Softmax) -> ListedTokens:
+        """Return each row's target and listed tokens, `ids`. This must come before `backward` overwrites the logits."""
+        return ListedTokens(self.logits[: len(ids)], ids, softmax, self.shard, self.inv_temperature, self.soft_cap)
+
     def kept_gradients(self, masks: SamplingMasks, tile_rows: slice, kept_rows: KeptRows) -> list[_KeptGradient]:
         """Return the gradient of each block's kept logits. This must come before `backward` overwrites the logits."""
         gradients = []
@@ -193,6 +228,7 @@ class _Tile:
         self,
         token_inputs: tuple[Tensor | None, ...],
         kept_terms: list[_KeptGradient],
+        listed: ListedTokens | None,
         hidden: Tensor,
         grad_weight: Tensor | None,
     ) -> None:
@@ -200,7 +236,7 @@ class _Tile:
 
         The weight's gradient is added to `grad_weight`, unless that is None. `hidden`, the tile's hidden states, is
         overwritten with this rank's part of their gradient. `token_inputs` are the per-token arguments of `logit_grad`,
-        to whose result the `kept_terms` are added.
+        to whose result the `kept_terms` are added. The `listed` tokens have their own gradient.
         """
         logits = self.logits[: len(hidden)]
         grad_logits = self.grad[: len(hidden)]
@@ -213,6 +249,8 @@ class _Tile:
             )
         for term in kept_terms:
             term.block[term.places] += term.values
+        if listed:
+            listed.write_gradient(grad_logits)
         _, width = tile("backward", hidden.device)
         if hidden.is_cuda and hidden.dtype != self.accumulation_dtype:
             # Tensor cores take whole rows in one GEMM, except for an unaligned remainder.

@@ -104,6 +104,44 @@ def check(case, vocabulary=VOCABULARY, group=None):
     assert abs(total - loss(found[0][keep], found[1][keep], slice(None))) <= 1e-4
     assert (x.grad - gradient(lambda x: exact(x, weight), hidden.double())).abs().max() <= 1e-4
     assert (w.grad - expected[mine]).abs().max() <= 1e-4
+    return *found, *check_listed(hidden, weight, targets, mine, group, arguments)
+
+
+def check_listed(hidden, weight, targets, mine, group, arguments):
+    """Compare both heads' log-probs of listed tokens, and the gradients of a loss of them; return the log-probs."""
+    keep = arguments.get("keep", torch.ones(ROWS, dtype=torch.bool))
+    x, w = hidden.double().requires_grad_(), weight.double().requires_grad_()
+    drawn = torch.rand(ROWS, 45, generator=seeded(6)).scatter(1, targets[:, None], 0.1).argsort()[:, :9]
+    drawn_logprobs = torch.stack([in_float64(x, w, ids, **arguments)[0] for ids in drawn.T], dim=1)
+    is_listed = (drawn_logprobs > -1e3) & keep[:, None]  # inside the masks; about half of the rows list their target
+    factors = torch.randn(ROWS, 11, generator=seeded(7)) * keep[:, None]
+
+    def loss(logprobs, entropy, rows, listed):
+        values = torch.cat([logprobs[:, None], entropy[:, None], listed.where(is_listed[rows], 0.0)], dim=1)
+        return (values * factors[rows]).sum()
+
+    def in_one_pass(x, w):
+        def of_tile(logprobs, entropy, rows, listed):
+            return loss(logprobs, entropy, keep.nonzero().flatten()[rows], listed)
+
+        return linear_loss(x, w, targets, of_tile, tp_group=group, listed=drawn.where(is_listed, -1), **arguments)[2:]
+
+    def in_two_passes(x, w):
+        options = {"vocab_size": None, "temperature": 1.0, "logits_dtype": torch.float32} | arguments
+        *values, listed = listed_logprobs(
+            x, w, targets, tp_group=group, listed=drawn.cpu(), **options | {"keep": keep.cpu()}
+        )
+        return listed, loss(*values, slice(None), listed)
+
+    expected = torch.autograd.grad(loss(*in_float64(x, w, targets, **arguments), slice(None), drawn_logprobs), (x, w))
+    found = []
+    for head in (in_one_pass, in_two_passes):
+        inputs = hidden.clone().requires_grad_(), weight[mine].clone().requires_grad_()
+        listed, total = head(*inputs)
+        by_hidden, by_weight = torch.autograd.grad(total, inputs)
+        found.append(listed.detach().where(is_listed, 0.0))
+        assert (found[-1] - drawn_logprobs.where(is_listed, 0.0)).abs().max() <= 2e-5
+        assert (by_hidden - expected[0]).abs().max() <= 1e-4 and (by_weight - expected[1][mine]).abs().max() <= 1e-4
     return found
 
 
@@ -332,3 +370,28 @@ def test_the_logprobs_of_listed_tokens_and_their_gradients_are_those_of_float64(
         found.append([values.double(), *torch.autograd.grad((values * factors).sum(), inputs)])
     for value, expected in zip(*found, strict=True):
         assert (value - expected).norm() < 1e-5 * expected.norm()
+
+
+@pytest.mark.parametrize("passes", [1, 2])
+def test_bfloat16_keeps_a_gradient_of_listed_tokens_that_nearly_cancels(ops, passes):
+    """The listed tokens' mean score is minus that of the others, which have hardly any probability here."""
+    hidden, weight, targets = make(dtype=torch.bfloat16)
+    logits = hidden.double() @ weight.double().T
+    shares, listed = logits.softmax(-1).topk(40)
+    assert 1e-5 < 1 - shares.sum(1).mean() < 1e-3
+
+    def loss(logprobs, entropy, rows, of_listed):
+        return (shares[rows].float() * of_listed).sum()
+
+    x = hidden.double().requires_grad_()
+    (expected,) = torch.autograd.grad((shares * (x @ weight.double().T).log_softmax(-1).gather(1, listed)).sum(), x)
+    hidden.requires_grad_()
+    if passes == 1:
+        linear_loss(hidden, weight, targets, loss, listed=listed)[-1].backward()
+    else:
+        options = {"keep": None, "tp_group": None, "vocab_size": None, "temperature": 1.0}
+        *values, of_listed = listed_logprobs(
+            hidden, weight, targets, listed=listed.cpu(), logits_dtype=torch.float32, **options
+        )
+        loss(*values, slice(None), of_listed).backward()
+    assert (hidden.grad - expected).norm() < 0.01 * expected.norm()
