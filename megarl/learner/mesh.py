@@ -12,7 +12,7 @@ from megatron.core.tensor_parallel.random import model_parallel_cuda_manual_seed
 from torch.distributed.distributed_c10d import _set_pg_timeout, _world
 
 from megarl.config import LearnerConfig
-from megarl.learner import megatron_patches
+from megarl.learner import large_objects, megatron_patches
 from megarl.runtime.compile_caches import use_local_triton_cache
 from megarl.runtime.distributed.authentication import authenticate_ranks
 from megarl.runtime.distributed.rendezvous import init_process_group
@@ -151,19 +151,20 @@ class Mesh:
 
         Rank 0 takes one part at a time and sends it to one rank of the replica, which passes it on to the others.
         """
-        box: list[T | None] = [None]
+        replica = self._replicas[self.dp_rank]
+        own_part = None
         if self.rank == 0:
             assert parts is not None
             for ranks, part in zip(self._replicas, parts, strict=True):
                 if ranks[0] == 0:
-                    box = [part]
+                    own_part = part
                 else:
-                    dist.send_object_list([part], dst=ranks[0], group=self.control)
-        elif self.rank == self._replicas[self.dp_rank][0]:
-            dist.recv_object_list(box, src=0, group=self.control)
-        if len(self._replicas[self.dp_rank]) > 1:
-            dist.broadcast_object_list(box, src=self._replicas[self.dp_rank][0], group=self._replica)
-        return box[0]  # type: ignore[return-value]
+                    large_objects.send(part, ranks[0], self.control)
+        elif self.rank == replica[0]:
+            own_part = large_objects.receive(0, self.control)
+        if len(replica) > 1:
+            own_part = large_objects.broadcast(own_part, replica[0], self._replica)
+        return own_part  # type: ignore[return-value]
 
     def sum(self, values: torch.Tensor) -> torch.Tensor:
         """Sum a CPU tensor over all ranks, in place."""

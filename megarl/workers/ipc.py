@@ -27,8 +27,8 @@ class _WithArrays:
     arrays: int
 
 
-def send_arrays(connection: Connection, message: Any) -> None:
-    """Send a message to a Stream, which receives its large arrays straight into the memory that they keep."""
+def pickle_apart(message: Any) -> tuple[bytes, list[memoryview]]:
+    """Return (the pickled message without the contents of its large arrays, those contents, which aren't copied)."""
     arrays: list[memoryview] = []
 
     def is_in_band(buffer: pickle.PickleBuffer) -> bool:
@@ -36,7 +36,12 @@ def send_arrays(connection: Connection, message: Any) -> None:
         arrays.extend(() if is_small else [buffer.raw()])
         return is_small
 
-    content = pickle.dumps(message, protocol=5, buffer_callback=is_in_band)
+    return pickle.dumps(message, protocol=5, buffer_callback=is_in_band), arrays
+
+
+def send_arrays(connection: Connection, message: Any) -> None:
+    """Send a message to a Stream, which receives its large arrays straight into the memory that they keep."""
+    content, arrays = pickle_apart(message)
     connection.send_bytes(pickle.dumps(_WithArrays(content, len(arrays))) if arrays else content)
     for array in arrays:
         connection.send_bytes(array)

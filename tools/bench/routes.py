@@ -87,12 +87,13 @@ def script_ranks(sink: socket.socket) -> None:
         mesh.cp_size, mesh.device = 1, learner.mesh.device
         first_rank = SimpleNamespace(**vars(learner) | {"mesh": mesh, "policy": SimpleNamespace(module=stage)})
         first_rank.has_served_teacher, first_rank.token_multiple = False, 1
-        real = dist.send, dist.send_object_list, dist.broadcast_object_list
-        dist.send, dist.send_object_list, dist.broadcast_object_list = send, send_objects, send_objects
+        real = dist.send, dist.broadcast, dist.send_object_list, dist.broadcast_object_list
+        dist.send = dist.broadcast = send
+        dist.send_object_list = dist.broadcast_object_list = send_objects
         try:
             return scatter.scatter(first_rank, *arguments, **options)
         finally:
-            dist.send, dist.send_object_list, dist.broadcast_object_list = real
+            dist.send, dist.broadcast, dist.send_object_list, dist.broadcast_object_list = real
 
     cluster.train.scatter = sys.modules["megarl.learner.checks.agreement"].scatter = scatter_to_all
 
