@@ -77,6 +77,12 @@ class Batch:
     off_policy: Tensor | None = None  # f32[T], 1 on the tokens of a sample with Sample.off_policy
     # f32[T], `rollout_logprobs` before those of off-policy samples are replaced
     behavior_logprobs: Tensor | None = None
+    # With score centering, the engine's likeliest tokens at a token's position are a row of two tables, which all parts
+    # of a batch share. Row 0 lists no token.
+    top_rows: Tensor | None = None  # i64[T]
+    top_ids: Tensor | None = None  # i32[N, k]
+    top_logprobs: Tensor | None = None  # f32[N, k], by the engine; -inf where no token is listed
+    old_top_logprobs: Tensor | None = None  # f32[T, k], of the same tokens, by the learner before the step
 
     def __len__(self) -> int:
         """Return the number of sequences."""
@@ -187,6 +193,23 @@ class Batch:
             return None
         return rows[1:], torch.from_numpy(table_of(masks, vocabulary))
 
+    @property
+    def top_k(self) -> int:
+        """Return the width of the results of `top`."""
+        return 1 if self.top_ids is None else self.top_ids.size(1)
+
+    def top(self, tokens: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the engine's likeliest tokens at the positions of `tokens` (i64[K] flat indices; -1: padding).
+
+        The result is (ids i64[K, k], the engine's log-probs f32[K, k]), with -1 and -inf where no token is listed.
+        """
+        if self.top_rows is None or self.top_ids is None or self.top_logprobs is None:
+            assert not self.drawn_mask.any(), "the samples lack the engine's top log-probs"
+            return torch.full((len(tokens), 1), -1), torch.full((len(tokens), 1), -torch.inf)
+        rows = rows_at(self.top_rows, tokens)
+        logprobs = self.top_logprobs.index_select(0, rows)
+        return torch.where(logprobs > -torch.inf, self.top_ids.index_select(0, rows), -1).long(), logprobs
+
     def select(self, sequences: Tensor) -> Batch:
         """Return a new batch of the sequences with these indices (i64[K]), in this order."""
         starts = self.cu_seqlens[:-1][sequences]
@@ -207,12 +230,12 @@ class Batch:
     def _subset(self, cu_seqlens: Tensor, sequences: Tensor | slice, tokens: Tensor | slice) -> Batch:
         """Return a batch with these `cu_seqlens`, indexing per-sequence fields by `sequences` and the rest by `tokens`.
 
-        The tables `support_ids` and `grammar_masks` are shared whole.
+        The tables of SHARED_FIELDS are shared whole.
         """
         all_columns = {column.name: getattr(self, column.name) for column in fields(self)}
         columns = {name: values for name, values in all_columns.items() if values is not None}
         del columns["cu_seqlens"]
-        shared = {name: columns.pop(name, None) for name in ("support_ids", "grammar_masks")}
+        shared = {name: columns.pop(name, None) for name in SHARED_FIELDS}
         for name in columns.keys() & {"images", "teacher_prompts"}:  # lists with an entry for each sequence
             entries = columns.pop(name)
             shared[name] = [entries[i] for i in torch.arange(len(self))[sequences].tolist()]
@@ -226,6 +249,7 @@ PER_SEQUENCE_FIELDS = (
     "prompt_index",
     "prompt_lengths",
 )  # the tensors of a Batch with one entry per sequence, not per token
+SHARED_FIELDS = ("support_ids", "grammar_masks", "top_ids", "top_logprobs")  # tables into which tokens point
 
 
 def build_demonstration_batch(
@@ -248,6 +272,14 @@ def build_demonstration_batch(
     batch.mask = torch.from_numpy(concatenate(masks, np.float32))
     batch.images = [*images] if images and any(images) else None
     return batch
+
+
+def rows_at(values: Tensor, tokens: Tensor) -> Tensor:
+    """Return [K, ...]: the entries of a per-token array [T, ...] at `tokens` (i64[K]), and 0 where that is -1."""
+    rows = values.new_zeros(len(tokens), *values.shape[1:])
+    is_real = tokens >= 0
+    rows[is_real] = values[tokens[is_real]]
+    return rows
 
 
 def token_positions(cu_seqlens: Tensor) -> Tensor:

@@ -11,6 +11,7 @@ from megarl.types import Prompt, Sample, SampleGroup
 ANNOTATIONS = ("old_logprobs", "ref_logprobs", "values", "returns", "correction", "held", "inputs", "routes")
 ANNOTATIONS += ("support_spans", "teacher_logprobs", "teacher_ids", "parents", "turn_rewards", "grammar_index")
 ANNOTATIONS += ("added", "off_policy", "behavior_logprobs", "has_teacher", "reward_advantages")
+ANNOTATIONS += ("top_rows", "old_top_logprobs")
 
 
 def make_group(prompt_ids, *responses):
@@ -74,6 +75,21 @@ def test_mask_and_rollout_log_probs_sit_on_the_tokens_of_the_response():
     assert all(getattr(batch, name) is None for name in ANNOTATIONS)
 
 
+def test_top_log_probs_sit_on_the_sampled_tokens_of_samples_that_are_not_off_policy():
+    group = make_group([10, 11], [1, 2], [3, 4], [5, 6, 7])
+    group.samples[1].added = group.samples[1].off_policy = True
+    group.samples[2].sampled = np.array([True, False, True])
+    for sample in group.samples:
+        own = sample.response_ids if sample.sampled is None else sample.response_ids[sample.sampled]
+        sample.top_ids = np.stack([own, own + 20], axis=1)
+        sample.top_logprobs = np.stack([-own, np.where(own == 7, -np.inf, -9)], axis=1).astype(np.float32)
+    batch = build_batch([group], credit_of([True] * 3)).select(torch.tensor([2, 1, 0]))
+    ids, logprobs = batch.top(torch.tensor([*range(len(batch.tokens)), -1]))
+    assert ids[:, 0].tolist() == [-1, -1, 5, -1, 7, -1, -1, -1, -1, -1, -1, 1, 2, -1]
+    assert ids[ids[:, 0] > 0, 1].tolist() == [25, -1, 21, 22]
+    assert torch.equal(logprobs[:, 0], torch.where(ids[:, 0] > 0, -ids[:, 0], -torch.inf))
+
+
 def test_a_step_that_keeps_nothing_gives_an_empty_batch():
     batch = build_batch(GROUPS, credit_of([False] * 6))
     assert len(batch) == len(batch.tokens) == len(batch.mask) == len(batch.advantages) == 0
@@ -100,13 +116,14 @@ def annotated(*names):
     for i, name in enumerate(names):
         setattr(batch, name, torch.arange(len(batch.tokens)) + 100 * i + 0.25)
     batch.support_ids, batch.grammar_masks = torch.arange(7), ["mask"]
+    batch.top_ids, batch.top_logprobs = torch.arange(6).view(3, 2), -torch.arange(6.0).view(3, 2)
     batch.images = [(f"image {i}",) * (i % 3) for i in range(6)]
     batch.teacher_prompts = [[i] if i % 2 else None for i in range(6)]
     return batch
 
 
 PER_TOKEN = ("tokens", "mask", "advantages", "rollout_logprobs", "weight_versions")
-NOT_PER_TOKEN = ("support_ids", "images", "grammar_masks", "teacher_prompts")
+NOT_PER_TOKEN = ("support_ids", "images", "grammar_masks", "teacher_prompts", "top_ids", "top_logprobs")
 
 
 @pytest.mark.parametrize("names", [(), ("old_logprobs",), ("values", "returns"), ANNOTATIONS], ids=str)

@@ -9,6 +9,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
+from megarl.algorithms.centering import expected_objective, reads_old_top_logprobs
 from megarl.algorithms.custom import custom_function, objective_values
 from megarl.algorithms.mismatch import accepted, mismatch_weights, sequence_mean, sequence_sum
 from megarl.algorithms.pairwise import dpo_loss
@@ -33,6 +34,9 @@ def loss(
     prompt_ids: Tensor | None = None,
     max_response_tokens: int | None = None,
     top_k_kl: Tensor | None = None,
+    top_logprobs: Tensor | None = None,
+    rollout_top_logprobs: Tensor | None = None,
+    old_top_logprobs: Tensor | None = None,
 ) -> Tensor:
     """Return the recipe's scalar, differentiable loss for one mini-batch of padded responses.
 
@@ -49,6 +53,9 @@ def loss(
         prompt_ids: i64[B], the prompt of each row; needed by objective=dpo and prompt_mean_token_mean.
         max_response_tokens: the constant divisor of seq_mean_token_sum_norm.
         top_k_kl: [B, L], from `distillation.top_k_kl`; needed by kl_top_k.
+        top_logprobs, rollout_top_logprobs, old_top_logprobs: [B, L, k], of the k tokens that the engine found likeliest
+            at each position, by the policy, the engine and the policy before the step; needed by score_centering, the
+            last only with a token's ratio or correction. Where the engine's is -inf, no token is listed.
 
     Raises ValueError with the names of the arguments that the recipe needs and that are missing.
     """
@@ -57,6 +64,9 @@ def loss(
         "entropy": entropy,
         "ref_logprobs": ref_logprobs,
         "top_k_kl": top_k_kl,
+        "top_logprobs": top_logprobs,
+        "rollout_top_logprobs": rollout_top_logprobs,
+        "old_top_logprobs": old_top_logprobs,
         "rollout_logprobs": rollout_logprobs,
         "prompt_ids": prompt_ids,
         "max_response_tokens": max_response_tokens,
@@ -107,6 +117,9 @@ def loss(
             top_k_kl=_flatten(top_k_kl),
             sampled_logprobs=_flatten(rollout_logprobs),
             behavior_logprobs=_flatten(rollout_logprobs),
+            top_logprobs=_flatten(top_logprobs),
+            rollout_top_logprobs=_flatten(rollout_top_logprobs),
+            old_top_logprobs=None if old_top_logprobs is None else old_top_logprobs.flatten(0, 1).detach(),
         ),
     )
 
@@ -118,6 +131,9 @@ def _required_arguments(recipe: Recipe) -> list[str]:
         "entropy": recipe.entropy_coef != 0 or recipe.entropy_share < 1 or "entropy" in objective_arguments,
         "ref_logprobs": recipe.needs_reference,
         "top_k_kl": recipe.kl_top_k is not None,
+        "top_logprobs": recipe.score_centering,
+        "rollout_top_logprobs": recipe.score_centering,
+        "old_top_logprobs": reads_old_top_logprobs(recipe),
         "rollout_logprobs": recipe.reads_rollout_logprobs or "rollout_logprobs" in objective_arguments,
         "prompt_ids": recipe.objective == "dpo" or recipe.aggregation == "prompt_mean_token_mean",
         "max_response_tokens": recipe.aggregation == "seq_mean_token_sum_norm",
@@ -126,8 +142,8 @@ def _required_arguments(recipe: Recipe) -> list[str]:
 
 
 def _flatten(values: Tensor | None) -> Tensor | None:
-    """Return the tensor reshaped to one dimension, or None if `values` is None."""
-    return None if values is None else values.reshape(-1)
+    """Return the tensor [B, L, ...] as [B L, ...], or None if `values` is None."""
+    return None if values is None else values.flatten(0, 1)
 
 
 def sequence_weights(recipe: Recipe, tokens: Tensor, prompts: Tensor, max_response_tokens: int | None = None) -> Tensor:
@@ -179,7 +195,7 @@ def skips_zero_advantage(recipe: Recipe) -> bool:
 
 
 def is_per_token(recipe: Recipe) -> bool:
-    """Return whether a token's loss depends on the policy only through that token's log-prob and entropy.
+    """Return whether a token's loss depends on the policy only through the distribution at that token's position.
 
     `policy_loss` may then be called on any subset of the tokens, which saves the learner a GEMM (docs/kernels.md).
     """
@@ -215,8 +231,10 @@ def policy_loss(recipe: Recipe, tokens: Tokens) -> Tensor:
         advantages = torch.where((advantages < 0) & (drift > recipe.off_policy_limit), 0.0, advantages)
     weights = tokens.on_mask(tokens.weights)
     correction = None if tokens.correction is None else tokens.on_mask(tokens.correction)
-    unfused_sum = None
+    unfused_sum = expected_sum = None
     objective_log_ratio = log_ratio_of(recipe, log_ratio, advantages, tokens.mask, tokens.sequence)
+    if recipe.score_centering:
+        expected_sum = (expected_objective(recipe, tokens, objective_log_ratio, advantages) * weights).sum()
     if recipe.token_objective or recipe.clip not in rules.FUSED_CLIPS:
         # The fused epilogue lacks this objective, so autograd computes it. With advantages of 0, the epilogue then adds
         # only the KL and entropy terms. A log-prob of -1 keeps the objective finite off the mask, where it is unused.
@@ -239,6 +257,8 @@ def policy_loss(recipe: Recipe, tokens: Tokens) -> Tensor:
     ).sum()
     if unfused_sum is not None:
         total = total - unfused_sum
+    if expected_sum is not None:
+        total = total + expected_sum
     if recipe.proximal != "none":
         total = total + recipe.proximal_coef * _proximal_penalty(recipe, tokens, log_ratio)
     if recipe.kl_top_k:

@@ -31,10 +31,15 @@ def mismatch_weights(
     log_ratio = (old_logprobs - rollout_logprobs) * mask
     if recipe.mismatch == "seq_tis":
         log_ratio = sequence_sum(log_ratio, sequence)
+    return token_weights(recipe, log_ratio) * mask
+
+
+def token_weights(recipe: Recipe, log_ratio: Tensor) -> Tensor:
+    """Return the truncated or masked ratios of `recipe.mismatch`, from log-ratios of the trainer to the engine."""
     ratio = log_ratio.clamp(max=LOG_RATIO_LIMIT).exp()
     if recipe.mismatch == "token_icepop":
-        return ratio * _inside(ratio, recipe.mismatch_low, recipe.mismatch_high) * mask
-    return ratio.clamp(max=recipe.mismatch_high) * mask
+        return ratio * _inside(ratio, recipe.mismatch_low, recipe.mismatch_high)
+    return ratio.clamp(max=recipe.mismatch_high)
 
 
 def accepted(recipe: Recipe, old_logprobs: Tensor, rollout_logprobs: Tensor, mask: Tensor, sequence: Tensor) -> Tensor:

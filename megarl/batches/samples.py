@@ -126,6 +126,7 @@ class SelectedSamples:
             grammar=_join_grammar_masks(samples),
             token_advantages=token_advantages,
             marks=marks if marks.any() else None,
+            top=_join_top_logprobs(samples),
         )
 
 
@@ -154,6 +155,7 @@ class PackedSamples:
     grammar: tuple[np.ndarray, list[str]] | None = None  # Sample.grammar_index and grammar_masks, merged
     token_advantages: np.ndarray | None = None  # f32[sum of sampled tokens]
     marks: Tensor | None = None  # f32[S, 2], Sample.added and off_policy; None: both are false for all samples
+    top: tuple[np.ndarray, np.ndarray] | None = None  # Batch.top_ids and top_logprobs
 
     def batch(self) -> Batch:
         """Unpack the samples into a Batch, whose per-token arrays also cover the prompts. `routes` are left out."""
@@ -189,6 +191,10 @@ class PackedSamples:
             batch.mask.masked_scatter_(is_response, torch.from_numpy(self.sampled).float())
         if self.token_advantages is not None:
             batch.advantages.masked_scatter_(batch.mask > 0, torch.from_numpy(self.token_advantages))
+        if self.top is not None:
+            batch.top_ids, batch.top_logprobs = map(torch.from_numpy, self.top)
+            has_row = batch.mask > 0 if batch.off_policy is None else (batch.mask > 0) & (batch.off_policy == 0)
+            batch.top_rows = has_row.cumsum(0) * has_row
         return batch
 
 
@@ -284,6 +290,25 @@ def _join_teacher_outputs(samples: list[Sample]) -> tuple[np.ndarray, np.ndarray
         logprobs.append(sample.teacher_logprobs if has_teacher else np.full((length, 1 + top_k), np.nan, np.float32))
         ids.append(sample.teacher_ids if has_teacher else np.zeros((length, top_k), np.int32))
     return np.concatenate(logprobs), np.concatenate(ids)  # type: ignore[arg-type]
+
+
+def _join_top_logprobs(samples: list[Sample]) -> tuple[np.ndarray, np.ndarray] | None:
+    """Return the tables (top_ids, top_logprobs) of a Batch, or None if no sample has such lists.
+
+    After the empty row, there is one for each sampled token. Off-policy samples have none, because no correction
+    applies to them.
+    """
+    listing = [sample for sample in samples if sample.sampled_tokens and not sample.off_policy]
+    ids = [sample.top_ids for sample in listing if sample.top_ids is not None]
+    logprobs = [sample.top_logprobs for sample in listing if sample.top_logprobs is not None]
+    if not ids:
+        return None
+    assert len(ids) == len(listing), "a sample lacks the top log-probs that others have"
+    width = ids[0].shape[1]
+    return (
+        concatenate([np.zeros(width), *ids], np.int32).reshape(-1, width),
+        concatenate([np.full(width, -np.inf), *logprobs], np.float32).reshape(-1, width),
+    )
 
 
 def _pad_prompts(response_values: np.ndarray, is_response: Tensor) -> Tensor:

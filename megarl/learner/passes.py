@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Literal
 
 import torch
+import torch.nn.functional as F
 from megatron.core.pipeline_parallel import get_forward_backward_func
 from megatron.core.tensor_parallel.mappings import gather_from_sequence_parallel_region
 from megatron.core.utils import get_attr_wrapped_model
@@ -15,12 +16,13 @@ from megarl.learner.mesh import Mesh
 from megarl.learner.modules.images import PassImages
 from megarl.learner.modules.packed import PackedSequences
 from megarl.learner.modules.routing import Routes, of_micro_batch, padding_mask, set_aux_loss_coeff
-from megarl.ops.transfer import upload
+from megarl.ops.transfer import start_download, upload
 from megarl.runtime.phases import report_progress
 
-Outputs = tuple[Tensor, ...]  # per-token results of a forward pass, laid out as the micro-batch
+Outputs = tuple[Tensor, ...]  # per-token results of a forward pass, laid out as the micro-batch: [B, S] or [B, S, K]
 Head = Callable[[Tensor, MicroBatch], Outputs]  # the model's output of a micro-batch -> Outputs
 Loss = Callable[[Outputs, MicroBatch], Tensor]  # Outputs of a micro-batch -> the sum of its tokens' losses
+KEPT_ON_DEVICE = 2  # values of each token; further ones could take gigabytes, and leave with each micro-batch
 
 
 def run_pass(
@@ -36,14 +38,14 @@ def run_pass(
 ) -> tuple[Tensor, float]:
     """Run `chunks`, this rank's part of a model, over the micro-batches with Megatron's schedule. Collective.
 
-    Return (the head's first `width` outputs f32[width, T] on the CPU, the loss summed over all ranks). The outputs are
-    0 on ranks that don't hold the last stage. With `loss` the pass also runs backward, and leaves the gradient in the
-    model's main_grad. `routes` records the experts that the routers choose; routes in the batch are replayed. Nothing
-    here waits for the device between micro-batches.
+    Return (the first `width` values of each token in the head's outputs, f32[width, T] on the CPU, the loss summed over
+    all ranks). The outputs are 0 on ranks that don't hold the last stage. With `loss` the pass also runs backward, and
+    leaves the gradient in the model's main_grad. `routes` records the experts that the routers choose; routes in the
+    batch are replayed. Nothing here waits for the device between micro-batches.
 
     With loss="in head", the head returns one more output: the loss of this context-parallel rank's tokens.
     """
-    batch_outputs = torch.zeros(width, len(batch.tokens), device=mesh.device)
+    batch_outputs = _BatchOutputs(width, len(batch.tokens), mesh.device)
     total_loss = torch.zeros(1, dtype=torch.float64, device=mesh.device)
     has_aux_loss = loss is not None and chunks[0].config.router_aux_loss
 
@@ -68,16 +70,15 @@ def run_pass(
             Return what Megatron expects: (the micro-batch's loss, a token count of 0, no metrics).
             """
             head_outputs = head(output, cp_part)
-            outputs = tuple(gather_parts(values) for values in head_outputs[:width])
+            per_token = head_outputs[:-1] if loss == "in head" else head_outputs
+            outputs = tuple(gather_parts(values) for values in per_token)
             if callable(loss):
                 micro_loss = loss(outputs, micro)
             elif loss == "in head":
-                micro_loss = head_outputs[width]
+                micro_loss = head_outputs[-1]
             else:
                 micro_loss = outputs[0].sum() * 0
-            real_positions = (micro.token >= 0).flatten().nonzero().flatten()  # neither padding nor repeated
-            real_outputs = torch.stack(outputs).detach().float().flatten(1)[:, upload(real_positions, mesh.device)]
-            batch_outputs.index_copy_(1, upload(micro.token.flatten()[real_positions], mesh.device), real_outputs)
+            batch_outputs.add(micro, outputs)
             total_loss.add_(micro_loss.detach())
             return micro_loss, torch.zeros((), dtype=torch.int, device=output.device), {}
 
@@ -99,7 +100,36 @@ def run_pass(
         get_attr_wrapped_model(chunk, "set_input_tensor")(None)
     # Count each token's loss once. In the head, each context-parallel rank has computed only its part of the loss.
     contributes_loss = mesh.tp_rank == 0 if loss == "in head" else mesh.reports
-    return batch_outputs.cpu(), float(mesh.sum(total_loss.cpu() * contributes_loss))
+    return batch_outputs.on_host(), float(mesh.sum(total_loss.cpu() * contributes_loss))
+
+
+class _BatchOutputs:
+    """Collects the first `width` values of each token from the outputs of a pass's micro-batches."""
+
+    def __init__(self, width: int, tokens: int, device: torch.device) -> None:
+        self._width = width
+        self._on_device = torch.zeros(min(width, KEPT_ON_DEVICE), tokens, device=device)
+        self._downloads: list[tuple[Tensor, Tensor]] = []  # of a micro-batch: its tokens, and their further values
+
+    def add(self, micro: MicroBatch, outputs: Outputs) -> None:
+        device = self._on_device.device
+        real_positions = (micro.token >= 0).flatten().nonzero().flatten()  # neither padding nor repeated
+        tokens = micro.token.flatten()[real_positions]
+        columns = torch.cat([values.detach().reshape(micro.token.numel(), -1).T for values in outputs])
+        real_values = columns[: self._width].float()[:, upload(real_positions, device)]
+        self._on_device.index_copy_(1, upload(tokens, device), real_values[:KEPT_ON_DEVICE])
+        if self._width > KEPT_ON_DEVICE:
+            self._downloads.append((tokens, start_download(real_values[KEPT_ON_DEVICE:])))
+
+    def on_host(self) -> Tensor:
+        """Wait for the device, and return f32[width, T]; 0 for the tokens of no micro-batch."""
+        first_rows = self._on_device.cpu()
+        if self._width <= KEPT_ON_DEVICE:
+            return first_rows
+        values = F.pad(first_rows, (0, 0, 0, self._width - KEPT_ON_DEVICE))
+        for tokens, further_values in self._downloads:
+            values[KEPT_ON_DEVICE:, tokens] = further_values
+        return values
 
 
 def _context_parallel_part(mesh: Mesh, micro: MicroBatch) -> tuple[MicroBatch, Callable[[Tensor], Tensor]]:
@@ -115,9 +145,9 @@ def _context_parallel_part(mesh: Mesh, micro: MicroBatch) -> tuple[MicroBatch, C
     order = upload(parts.flatten().argsort(), mesh.device)
 
     def gather_parts(values: Tensor) -> Tensor:
-        """All-gather per-token values over the context-parallel group; return [1, S], in the micro-batch's order."""
+        """All-gather per-token values over the context-parallel group; return them in the micro-batch's order."""
         gathered = gather_from_sequence_parallel_region(
-            values.flatten(), tensor_parallel_output_grad=False, group=mesh.cp_group
+            values.flatten(0, 1), tensor_parallel_output_grad=False, group=mesh.cp_group
         )
         return gathered[order].unsqueeze(0)
 

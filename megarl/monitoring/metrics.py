@@ -211,7 +211,8 @@ def update_metrics(
         load = torch.stack(loads).sum(0)
         metrics["experts/busiest"] = float((load.amax(1) / load.mean(1)).mean())  # 1 if all get equally many tokens
         metrics["experts/idle"] = float((load == 0).double().mean())
-    for name in ("ratio/clipped_low", "ratio/clipped_high", "policy/kl_k1", "policy/kl_k3", "mismatch/correction"):
+    of_mismatch = ("mismatch/correction", "mismatch/top_mass")
+    for name in ("ratio/clipped_low", "ratio/clipped_high", "policy/kl_k1", "policy/kl_k3", *of_mismatch):
         if name in sums:
             metrics[name] = sums.mean(name)
     return metrics
@@ -245,6 +246,9 @@ def _add_update(sums: Sums, recipe: Recipe, update: Update) -> None:
         sums.add("residuals", returns - values)
     if recipe.corrects_mismatch and batch.correction is not None:
         sums.add("mismatch/correction", batch.correction[drawn])
+    if batch.top_rows is not None and batch.top_logprobs is not None:
+        parts = batch.top_rows[drawn].split(2**14)  # a copy of all rows could take gigabytes
+        sums.add("mismatch/top_mass", torch.cat([batch.top_logprobs[rows].exp_().sum(1) for rows in parts]))
 
 
 def evaluation_metrics(groups: list[SampleGroup], configured: int = 1) -> Metrics:

@@ -26,6 +26,7 @@ class ClipRule(NamedTuple):
     bounds: tuple[float, float] = (0.2, 0.2)  # defaults of clip_low and clip_high, as published
     sequence_bounds: tuple[float, float] | None = None  # those for a sequence's ratio, if they differ
     below_one: tuple[str, ...] = ()  # the bounds that clip nothing from 1 on
+    is_of_ratio: bool = True  # whether a token's weight follows from its ratio and advantage alone, as centering needs
 
 
 def unclipped(r: Any, logprobs: Tensor, log_ratio: Tensor, advantages: Tensor) -> Surrogate:
@@ -72,8 +73,10 @@ CLIP_RULES = {
     "none": ClipRule(unclipped, None),
     "ppo": ClipRule(ppo, None, (*CLIP_BOUNDS, "dual_clip"), sequence_bounds=(3e-4, 4e-4), below_one=("clip_low",)),
     "cispo": ClipRule(cispo, "token", CLIP_BOUNDS, (1.0, 0.2)),
-    "token_log": ClipRule(unclipped, "sequence", CLIP_BOUNDS, (0.4, 0.4)),  # clipped before the mean, in `log_ratio_of`
+    "token_log": ClipRule(unclipped, "sequence", CLIP_BOUNDS, (0.4, 0.4), is_of_ratio=False),  # see `log_ratio_of`
     "sapo": ClipRule(sapo, "token", ("sapo_tau_positive", "sapo_tau_negative")),
-    "dppo_tv": ClipRule(dppo, "token", (*CLIP_BOUNDS, "ratio_cap"), (0.15, 0.15), below_one=CLIP_BOUNDS),
-    "dppo_kl": ClipRule(dppo, "token", (*CLIP_BOUNDS, "ratio_cap"), (0.05, 0.05)),
+    "dppo_tv": ClipRule(
+        dppo, "token", (*CLIP_BOUNDS, "ratio_cap"), (0.15, 0.15), below_one=CLIP_BOUNDS, is_of_ratio=False
+    ),
+    "dppo_kl": ClipRule(dppo, "token", (*CLIP_BOUNDS, "ratio_cap"), (0.05, 0.05), is_of_ratio=False),
 }

@@ -47,7 +47,7 @@ async def generate_probe(
 
     Top-p and top-k are switched off, because any two policies agree where these leave only one token.
     """
-    sampling = replace(sampling, top_p=1.0, top_k=0, keeps_support=False)
+    sampling = replace(sampling, top_p=1.0, top_k=0, keeps_support=False, top_logprobs=0)
     requests = []
     for place, prompt in enumerate(prompts):
         seed = stable_hash(sampler.config.run.seed, "probe", version, len(prompts), place)

@@ -145,6 +145,21 @@ FULL = {
         "recipe.rejection=geometric recipe.rejection_low=0.9 recipe.rejection_high=1.1 recipe.backfill=budget "
         "recipe.backfill_rounds=2 optim.lr=3e-4 recipe.off_policy_limit=0.02",
     ),
+    "centered": (
+        None,
+        f"{UPDATES} recipe.score_centering=true recipe.mismatch=token_tis recipe.mismatch_high=1.05 "
+        "schedule.max_staleness=1 learner.tensor_model_parallel_size=2 environment.name=own:play",
+    ),
+    "centered masks": (
+        "gemma4_text",
+        f"{UPDATES} {MASKED} rollout.top_p=0.9 rollout.top_k=12 recipe=remax recipe.ratio=token recipe.clip=ppo "
+        "recipe.score_centering=true recipe.entropy_coef=0.01 learner.context_parallel_size=2",
+    ),
+    "centered gspo": (
+        "qwen2",
+        f"{UPDATES} recipe=gspo recipe.clip_low=0.01 recipe.clip_high=0.01 recipe.score_centering=true "
+        "recipe.centering_top_k=3 rollout.sampling_mask=true rollout.top_k=6 learner.pipeline_model_parallel_size=2",
+    ),
     "tokens": (
         "glm4_moe",
         f"{UPDATES} recipe.entropy_share=0.6 recipe.covariance_clip=0.1 recipe.proximal=absolute_log_ratio "
@@ -410,6 +425,7 @@ def in_full(*case):
         in_full("ppo", setting("recipe.gamma", 0.91), "step 1: critic/value_loss is"),
         in_full("ppo", setting("rollout.top_p", 0.91), "step 1: the engine's log-prob"),
         in_full("own", weight("adapter/adapter_model.safetensors", "lora_A.weight", 1e-3), "step 3: adapter: "),
+        in_full("centered", setting("recipe.score_centering", False), "step 1: optim/grad_norm"),
         in_full("stale", setting("schedule.max_staleness", 0), "step 2: sample"),
         in_full("bf16", setting("recipe.aggregation", "seq_mean_token_sum"), "step 1: optim/"),
         in_full("bf16", setting("optim.beta2", 0.99), "step 1: the policy's second moment"),

@@ -42,6 +42,8 @@ RULES = [  # each level of the first factor, with each of the second
     {"hook": [*FACTORS["hook"]][1:], "teacher": ["served"]},
     {"hook": ["given"], "sampling": ["masked"]},
     {"hook": ["under_original"], "environment": [*FACTORS["environment"]][1:]},
+    {"centering": ["on"], "recipe": ["dpo"]},
+    {"centering": ["on"], "objective": [*FACTORS["objective"]][1:]},
     {"retention": ["best"], "evaluation": ["none"]},
 ]
 CONFLICTS = {

@@ -103,6 +103,17 @@ SELF_DISTILLED = [
 SAMPLE += [
     pytest.param(case, marks=pytest.mark.full, id=f"teacher prompts {i}") for i, case in enumerate(SELF_DISTILLED)
 ]
+CENTERED = [
+    "correction=weights,updates=epochs,staleness=interrupting,environment=branching,layout=CP,"
+    "interruption=SIGKILL_in_update,seed=1",
+    "hook=under_original,correction=rejection,updates=mini_batches,layout=DP,sampling=stop_strings,seed=2",
+    "recipe=no_ratio,sampling=truncated,lora=on,layout=TP,interruption=SIGKILL_in_rollout,seed=3",
+    "precision=bf16,boundary=speculation,sampling=masked,updates=mini_batches,device=gpu,seed=4",
+]
+SAMPLE += [
+    pytest.param(f"centering=on,{levels}", marks=pytest.mark.full, id=f"centered {i}")
+    for i, levels in enumerate(CENTERED)
+]
 ON_GPUS = "family=qwen3_moe,precision=bf16,layout=DP,evaluation=plain,monitoring=tracing,device=gpu,"
 SAMPLE.append(pytest.param(f"{ON_GPUS}interruption=SIGTERM_in_update,seed=3", marks=pytest.mark.full, id="on GPUs"))
 ONE_TOKEN = (  # whose responses all get the same score, or all make user_code:raising fail

@@ -20,9 +20,9 @@ def step(model, mesh, recipe, defer_first):
     schedule = config.schedule.model_copy(update={"minibatch_prompts": 2, "epochs": 2})
     learner = Learner(config.model_copy(update={"schedule": schedule}), recipe, read_hf_config(model), mesh)
     rank_batch = scatter(learner, sampled_by_another(learner))
-    with patch.object(learner, "score", wraps=learner.score) as score:
+    with patch.object(learner, "_run", wraps=learner._run) as passes:
         rank_batch = learner.annotate(rank_batch, defer_first=defer_first)
-    (minibatch,) = [call.args[0] for call in score.call_args_list if not call.kwargs.get("reference")]
+    (minibatch,) = [call.args[1] for call in passes.call_args_list if call.args[0] is learner.policy.chunks]
     scored = sum(map(len, minibatch.micro_batches))
     for share in learner.updates(rank_batch):
         learner.update(share, 0)

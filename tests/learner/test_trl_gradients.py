@@ -1,4 +1,4 @@
-"""On identical samples, the learner's gradients are those of TRL's GRPOTrainer and SDPOTrainer.
+"""On identical samples, the learner's gradients are those of TRL's GRPOTrainer, SDPOTrainer and AsyncGRPOTrainer.
 
 Each side computes its own advantages, old log-probs and AdamW step, and makes two updates on one batch: the first is
 on-policy, the second clips. `make trl` installs TRL; `pytest -rP` shows the differences.
@@ -181,6 +181,48 @@ def test_the_default_epsilon_differs_by_no_more_than_its_share_of_a_standard_dev
 def test_the_comparison_notices_another_recipe(mesh, drawn, by_trl, name, change, update):
     found, _ = by_megarl(mesh, CASES[name].recipe | change, batch_of(CASES[name], drawn))
     assert difference(found[update], by_trl[name][0][update]) > 100 * BOUND
+
+
+def with_top_logprobs(groups, k):
+    """Return the groups as megarl's, as if a copy of the model with noisy weights had sampled them."""
+    sampler, noise = AutoModelForCausalLM.from_pretrained(MODEL).requires_grad_(False), torch.Generator().manual_seed(1)
+    for weight in sampler.parameters():
+        weight += 0.2 * weight.std() * torch.randn(weight.shape, generator=noise)
+    groups = [as_group(group) for group in groups]
+    for prompt, sample in [(group.prompt.token_ids, sample) for group in groups for sample in group.samples]:
+        context = torch.from_numpy(np.concatenate([prompt, sample.response_ids])).long()
+        logprobs = sampler(context[None]).logits[0, len(prompt) - 1 : -1].log_softmax(-1)
+        sample.rollout_logprobs = logprobs.gather(1, context[-len(logprobs) :, None])[:, 0].numpy()
+        sample.top_logprobs, sample.top_ids = (values.numpy() for values in logprobs.topk(k))
+    return groups
+
+
+def test_the_gradient_of_score_centering_is_that_of_trl(request, mesh, drawn, tmp_path):
+    """TRL's defaults: masked importance sampling within 0.5 and 5, and eight log-probs."""
+    groups = with_top_logprobs([group for group in drawn if is_mixed(group)][:PROMPTS], 8)
+    fields = {"name": "grpo", "aggregation": "token_mean", "mismatch": "token_icepop"}
+    given = {"model": {"path": MODEL}, "data": {"train": "arithmetic", "max_prompt_tokens": 16}}
+    found = {}
+    for is_centered in (True, False):
+        config = parse_config(given | {"recipe": fields | {"score_centering": is_centered}})
+        learner = Learner(config, config.recipe, read_hf_config(MODEL), mesh)
+        credit = credit_groups(config.recipe, groups, LIMIT)
+        rank_batch = scatter(learner, SelectedSamples(groups, credit), to_learn=True)
+        learner.backward(*learner.updates(learner.annotate(rank_batch, defer_first=True)))
+        found[is_centered] = gradients_of(learner.policy, learner)
+    pairs = [(group.prompt, sample) for group in groups for sample in group.samples]
+    samples = [
+        {"prompt": prompt.token_ids.tolist(), "ids": sample.response_ids.tolist(), "advantage": advantage}
+        | {"logprobs": sample.rollout_logprobs.tolist(), "top_ids": sample.top_ids.tolist()}
+        | {"top_logprobs": sample.top_logprobs.tolist()}
+        for (prompt, sample), advantage in zip(pairs, credit.advantages.tolist(), strict=True)
+    ]
+    job = {"model": MODEL, "samples": samples, "low": 0.5, "high": 5.0}
+    expected, metrics = run_trl(request, "trl_centering.py", {"centered": job}, tmp_path)["centered"]
+    differences = [difference(found[is_centered], expected) for is_centered in (True, False)]
+    print(f"| score centering | {differences[0]:.1e} | without it: {differences[1]:.1e} |")
+    assert metrics["sampling/masked_mean"][0] > 0.01, "no weight is masked, so there is no drift to cancel"
+    assert differences[0] < BOUND and differences[1] > 100 * BOUND
 
 
 SDPO = {  # TRL's own prompts have other blank lines than those of the authors' config

@@ -23,6 +23,7 @@ class Drawn:
     routes: list | None = None  # [tokens read, layers, experts a token]: the engine's, if the policy is to follow them
     support: list[list[int]] | None = None  # with sampling masks: the tokens that each own one was sampled among
     allowed: list[list[int] | None] | None = None  # the tokens that a grammar allowed for each own one; None: all
+    top: list[dict[int, float]] | None = None  # for each own one, the engine's likeliest tokens and their log-probs
     limit: int | None = None  # of its task's responses
     parents: list[int] | None = None  # with branches: where in `context` the token before each is; -1: nowhere
     turn_rewards: list[float] | None = None

@@ -1,6 +1,7 @@
 """The log-probs that an engine must report: by the weights of each token's version, after top-k and top-p."""
 
 from dataclasses import dataclass, replace
+from itertools import compress
 
 import torch
 from torch import Tensor
@@ -24,6 +25,7 @@ class Expected:
     gaps: list[Tensor]  # of the choices of experts
     of_fp8: Tensor | None = None  # f64[N]: transformers' errors in nats, if it is quantized as the engine is
     support: Tensor | None = None  # bool[N, vocabulary]: the recorded sampling masks
+    top: list[dict[int, float]] | None = None  # the recorded top log-probs of each token's position
 
     def errors(self, rollout, slack: float) -> Tensor:
         """f64[N], in nats. The boundary of top-k or top-p may lie wherever errors of `slack` nats can put it."""
@@ -43,6 +45,8 @@ class Expected:
         outside = (ranked.masked_fill(~kept, torch.inf).amin(1) - own) / 2  # positive if it can't have been sampled
         nearest = self.recorded.clamp(own - totals[1], own - totals[0])
         errors = torch.maximum((self.recorded - nearest).abs(), outside)
+        if self.top and self.of_fp8 is None:
+            errors = torch.maximum(errors, self._top_errors(own, ranked))
         if self.support is None:
             return errors
         # A mask is the set that the log-prob was normalised over, and holds the likeliest tokens.
@@ -50,6 +54,15 @@ class Expected:
         lowest = self.logprobs.masked_fill(~self.support, torch.inf).amin(1)
         of_mask = (self.recorded - own + inside.logsumexp(1)).abs() / 2
         return torch.stack([errors, of_mask, (others.amax(1) - lowest) / 2]).amax(0)
+
+    def _top_errors(self, own: Tensor, ranked: Tensor) -> Tensor:
+        """The first three listed tokens are the likeliest, and have their log-probs relative to the sampled token's."""
+        errors = []
+        for row, listed in enumerate(self.top):
+            exact = self.logprobs[row, [*listed][:3]]
+            recorded = torch.tensor([*listed.values()][:3], dtype=torch.float64) - self.recorded[row] + own[row]
+            errors.append(torch.cat([recorded - exact, ranked[row, : len(exact)] - exact]).abs().max() / 2)
+        return torch.stack(errors)
 
     def rounding(self, rounded: Expected) -> float:
         """The largest error of the same in lower precision: of the sampled tokens and their likeliest rivals."""
@@ -91,6 +104,7 @@ def expected(network: Network, config, versions: dict[int, Weights], step: int, 
                 run.gaps,
                 of_fp8,
                 run.is_kept(logprobs.size(1))[chosen] if run.support else None,
+                [*compress((row for s in responses for row in s.top or ()), chosen.tolist())],
             )
         )
     return found

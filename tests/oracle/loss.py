@@ -2,12 +2,14 @@
 
 import math
 from dataclasses import dataclass, replace
+from types import SimpleNamespace
 
 from oracle.credit import mean, scaled_last
 from oracle.critic import whiten
-from oracle.dual import Dual, chain, clip, exp, log_sigmoid, sigmoid, size, stop_gradient
+from oracle.dual import Dual, chain, clip, exp, lift, log_sigmoid, sigmoid, size, stop_gradient
 
 TIE = 1e-5  # relative; the same token after the same prefix may be rounded otherwise in another row of a batch
+LEAST_TAIL = 1e-6
 
 
 @dataclass
@@ -22,6 +24,7 @@ class Token:
     divergence: Dual | float = 0.0  # from the teacher, with kl_top_k
     behavior: float = 0.0  # by whatever has produced it; `rollout` of an off-policy sample is the old policy's
     has_teacher: bool = True  # without one, it has no KL term, and `ref` means nothing
+    listed: tuple[Token, ...] = ()  # the engine's likeliest tokens at its position, for score centering
 
 
 @dataclass
@@ -115,6 +118,30 @@ def mismatch_weight(r, response: Response, token: Token) -> float:
         "token_icepop": own if r.mismatch_low <= own <= r.mismatch_high else 0.0,
         "seq_tis": min(math.exp(math.fsum(t.old - t.rollout for t in response.tokens)), r.mismatch_high),
     }[r.mismatch]
+
+
+def outcomes(token: Token) -> list[Token]:
+    """What might have been sampled in its place: each listed token, and all the others as one."""
+    if not token.listed:
+        return []
+
+    def tail(logps) -> float:
+        return max(1 - math.fsum(math.exp(stop_gradient(logp)) for logp in logps), LEAST_TAIL)
+
+    now, old, rollout = (tail(getattr(t, name) for t in token.listed) for name in ("logp", "old", "rollout"))
+    logp = chain(math.log(now), *((lift(t.logp), -math.exp(stop_gradient(t.logp)) / now) for t in token.listed))
+    return [*token.listed, Token(logp, math.log(old), math.log(rollout), 0.0)]
+
+
+def expected_objective(r, response: Response, token: Token, advantage: float) -> Dual:
+    """Score centering, arXiv 2609.20807: 0, with the gradient of the weighted objective's mean under the sampler."""
+    if r.ratio == "sequence":  # the response's ratio is a constant factor
+        r = SimpleNamespace(**vars(r) | {"ratio": "sequence_token"})
+    terms = [
+        (lift(objective(r, response, other, advantage)), math.exp(other.rollout) * mismatch_weight(r, response, other))
+        for other in outcomes(token)
+    ]
+    return chain(0.0, *terms)
 
 
 def accepted(r, response: Response) -> bool:
@@ -248,10 +275,12 @@ def update_loss(r, responses: list[Response], limit: int) -> Dual:
     terms = [Dual(0.0)]
     for response in responses:
         weight = token_weight(r, responses, response, limit)
-        for token, gain in zip(response.tokens, objectives(r, response), strict=True):
+        for token, gain, advantage in zip(response.tokens, objectives(r, response), response.advantages, strict=True):
             mismatch = mismatch_weight(r, response, token)
             kl = (r.kl_coef if r.kl_in == "loss" else 0.0) * kl_estimate(r, token, mismatch)
             term = kl - mismatch * gain - r.entropy_coef * token.entropy
+            if r.score_centering:
+                term += expected_objective(r, response, token, advantage)
             if r.proximal != "none" and r.proximal_level == "token" and token.held:
                 term += proximal(r, log_ratio(r, token))
             terms.append(weight * term)

@@ -25,7 +25,7 @@ def of_rejection(r, responses: list[Response]) -> Margins:
 def of_step(r, responses: list[Response]) -> Margins:
     found: Margins = {}
     if r.mismatch == "token_icepop":
-        logs = [t.old - t.rollout for x in responses for t in x.tokens]
+        logs = [t.old - t.rollout for x in responses for token in x.tokens for t in (token, *token.listed)]
         found["a bound of IcePop"] = from_bounds(logs, r.mismatch_low, r.mismatch_high)
     if r.entropy_share < 1:
         found["the quantile of entropy_share"] = from_quantile(loss.entropies(responses), r.entropy_share)
@@ -45,6 +45,8 @@ def of_update(r, responses: list[Response]) -> Margins:
             found["the kink of the proximal term"] += logs if r.proximal_level == "token" else [math.fsum(logs)]
         if r.clip == "ppo":
             logs = logs if r.ratio == "token" else [math.fsum(logs) / len(logs)] * len(logs)
+            if r.ratio == "token":
+                logs = logs + [stop_gradient(loss.log_ratio(r, t)) for token in x.tokens for t in token.listed]
             found["a clip bound"] += from_bounds(logs, 1 - r.clip_low, 1 + r.clip_high, r.dual_clip or 0)
         elif r.clip in ("token_log", "dppo_tv", "dppo_kl"):
             moves = logs if r.clip == "token_log" else [loss.move(r, token) for token in x.tokens]

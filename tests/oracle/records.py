@@ -50,6 +50,7 @@ class Run:
         }
         self.reference = (values.get("teacher") or {}).get("model") or self.config.model.reference
         self.config.recipe.kl_top_k = values["recipe"].get("kl_top_k")
+        self.config.recipe.score_centering = values["recipe"].get("score_centering", False)
         self._journal = lru_cache(1)(self._read_journal)
         self.demonstrations = None
         if json.loads((folder / "inputs.json").read_text()).get("command") == "sft":
@@ -127,6 +128,7 @@ class Run:
             routes=response.get("routes"),
             support=supports_of(response) if getattr(self.config.rollout, "sampling_mask", False) else None,
             allowed=allowed_of(response),
+            top=top_of(response),
             limit=limit,
             record=row,
             row=self.of_tasks[task].row(*asked),
@@ -163,6 +165,13 @@ def allowed_of(response: dict) -> list[list[int] | None] | None:
 def supports_of(response: dict) -> list[list[int]]:
     ids = iter(response["support_ids"] or ())
     return [[next(ids) for _ in range(size)] for size in response["support_sizes"] or () if size]
+
+
+def top_of(response: dict) -> list[dict[int, float]] | None:
+    if response.get("top_ids") is None:
+        return None
+    rows = zip(response["top_ids"], response["top_logprobs"], strict=True)
+    return [{token: logp for token, logp in zip(*row, strict=True) if logp > -np.inf} for row in rows]
 
 
 def responses_in(file: Path):

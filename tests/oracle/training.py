@@ -19,7 +19,7 @@ from oracle.network import EMBEDDING, Pass, Weights, network_in
 from oracle.own_functions import Functions
 from oracle.precision import Precision
 from oracle.records import Run, model_folder
-from oracle.report import Unreplayable
+from oracle.report import Inconsistent, Unreplayable
 from oracle.trace import EXPERTS, Estimate, Trace
 from oracle.trainable import VALUE_HEAD, Trainable, learning_rate
 
@@ -38,6 +38,13 @@ class MiniBatch:
     @property
     def rows(self) -> list[int]:
         return [i for i, response in enumerate(self.responses) if response.tokens]
+
+    @property
+    def top(self) -> list[dict[int, float]]:
+        """The engine's likeliest tokens at each sampled one. No correction applies to off-policy samples."""
+        if any(s.top is None and not s.off_policy and any(s.own) for s in self.drawn):
+            raise Inconsistent("a sample lacks the top log-probs of score centering")
+        return [row for s in self.drawn for row in ([{}] * sum(s.own) if s.off_policy else s.top or ())]
 
     def by_row(self, values) -> list[list]:
         """Split what is given for each sampled token."""
@@ -150,6 +157,8 @@ class Stage:
             tokens = [token for response in batch.responses for token in response.tokens]
             for token, *given in zip(tokens, logprobs.tolist(), entropies.tolist(), refs, values, strict=True):
                 token.old, token.entropy, token.ref, token.value = given
+            if r.score_centering:
+                self._list_top(batch, tokens, run, weights)
             for token in (token for x in batch.responses if x.off_policy for token in x.tokens):
                 token.rollout = token.old
             self.trace.near(margins.of_rejection(r, batch.responses))
@@ -174,6 +183,18 @@ class Stage:
             batch.responses[row] = response
         return [batch for batch in batches if batch.rows]
 
+    def _list_top(self, batch: MiniBatch, tokens: list[Token], run: Pass, weights: Weights) -> None:
+        """Give each sampled token the engine's likeliest ones at its position."""
+        old = iter(self._top_scores(batch, run, weights).tolist())
+        for token, listed in zip(tokens, batch.top, strict=True):
+            token.listed = tuple(Token(0.0, next(old), rollout, 0.0) for rollout in listed.values())
+
+    def _top_scores(self, batch: MiniBatch, run: Pass, weights: Weights) -> Tensor:
+        """The log-probs of all listed tokens, position after position."""
+        places = [(row, token) for row, listed in enumerate(batch.top) for token in listed]
+        rows, ids = torch.tensor(places, dtype=torch.int64).view(-1, 2).T
+        return self._as_sampled(run, run.logprobs(weights, self.config.rollout.temperature))[rows, ids]
+
     @torch.no_grad()
     def _scored(self, drawn: list[Drawn]) -> dict[str, list[Tensor]]:
         """What a custom advantage can ask of the step's first weights."""
@@ -194,13 +215,18 @@ class Stage:
         config, r, weights = self.config, self.r, self.policy.weights()
         run = self._run(weights, batch, batch.routes)
         columns = [*self._scores(run, weights), *([self._divergences(run, weights, batch)] if r.kl_top_k else [])]
-        scores, count = torch.cat(columns).double(), len(columns[0])
+        count, end = len(columns[0]), sum(map(len, columns))
+        scores = torch.cat([*columns, self._top_scores(batch, run, weights)] if r.score_centering else columns).double()
         variables = [Dual(value, {i: 1.0}) for i, value in enumerate(scores.tolist())]
-        now = batch.by_row(
-            dict(zip(("logp", "entropy", "divergence"), variables[i::count], strict=False)) for i in range(count)
-        )
+        of_tokens = [
+            dict(zip(("logp", "entropy", "divergence"), variables[i:end:count], strict=False)) for i in range(count)
+        ]
+        of_listed = iter(variables[end:])
+        for values, listed in zip(of_tokens, batch.top if r.score_centering else [()] * count, strict=True):
+            values["listed"] = [next(of_listed) for _ in listed]
+        now = batch.by_row(of_tokens)
         responses = [
-            replace(x, tokens=[replace(t, **values) for t, values in zip(x.tokens, row, strict=True)])
+            replace(x, tokens=[with_variables(t, **values) for t, values in zip(x.tokens, row, strict=True)])
             for x, row in zip(batch.responses, now, strict=True)
             if x.tokens
         ]
@@ -263,9 +289,14 @@ class Stage:
         """The log-prob and the entropy at each sampled token."""
         logprobs = run.logprobs(weights, self.config.rollout.temperature)
         entropy = -(logprobs.exp() * logprobs).sum(1)
-        if run.support:
-            logprobs = logprobs.masked_fill(~run.is_kept(logprobs.size(1)), -torch.inf).log_softmax(-1)
-        return logprobs.gather(1, run.targets[:, None])[:, 0], entropy
+        return self._as_sampled(run, logprobs).gather(1, run.targets[:, None])[:, 0], entropy
+
+    @staticmethod
+    def _as_sampled(run: Pass, logprobs: Tensor) -> Tensor:
+        """Renormalised over the sampling masks, if there are any."""
+        if not run.support:
+            return logprobs
+        return logprobs.masked_fill(~run.is_kept(logprobs.size(1)), -torch.inf).log_softmax(-1)
 
     def _divergences(self, run: Pass, weights: Weights, batch: MiniBatch) -> Tensor:
         """At each sampled token, the KL to the teacher over its likeliest tokens and the rest as one."""
@@ -296,6 +327,11 @@ class Stage:
             return 0.0
         counted = micro_batch(learner, run, batch.drawn, batch.rows)
         return learner.router_aux_loss * balance_loss(run, counted, self.network.experts_per_token, self.trace)
+
+
+def with_variables(token: Token, listed: list[Dual], **values: Dual) -> Token:
+    others = tuple(replace(other, logp=logp) for other, logp in zip(token.listed, listed, strict=True))
+    return replace(token, listed=others, **values)
 
 
 def as_taught(drawn: list[Drawn]) -> list[Drawn]:

@@ -79,7 +79,7 @@ def norms_in(said):
         ),
         pytest.param(
             "llama",
-            "recipe=dapo learner.world_size=2",
+            "recipe=dapo learner.world_size=2 recipe.score_centering=true schedule.epochs=2",
             [
                 f"learner.world_size=2 learner.{kind}_parallel_size=2"
                 for kind in ("tensor_model", "context", "pipeline_model")

@@ -35,6 +35,7 @@ def main() -> None:
     parser.add_argument("--samples", type=int, default=16)
     parser.add_argument("--median", type=int, default=3000, help="response tokens")
     parser.add_argument("--prompt-tokens", type=int, default=200)
+    parser.add_argument("--top-k", type=int, default=0, help="top log-probs of each token, as for score centering")
     parser.add_argument("--out", type=Path)
     options = parser.parse_args()
     config = parse_config(
@@ -105,6 +106,8 @@ def make_groups(options: argparse.Namespace) -> list[SampleGroup]:
                     "",
                     "stop",
                     np.zeros(length, np.int32),
+                    top_ids=np.ones((length, options.top_k), np.int32) if options.top_k else None,
+                    top_logprobs=np.full((length, options.top_k), -9, np.float32) if options.top_k else None,
                 )
                 for j, length in enumerate(row)
             ],

@@ -101,8 +101,9 @@ def with_branches(sample: Sample, prompt: int, branches: list[int]) -> Sample:
     parents = np.arange(len(copied), dtype=np.int32)
     parents[np.cumsum([0, *map(len, runs[:-1])])] = [run[0] for run in runs]
     episode = replace(sample, parents=parents + prompt - 1, sampled=np.ones(len(copied), bool))
-    for name in ("response_ids", "rollout_logprobs", "weight_versions"):
-        setattr(episode, name, getattr(sample, name)[copied])
+    for name in ("response_ids", "rollout_logprobs", "weight_versions", "top_ids", "top_logprobs"):
+        if (values := getattr(sample, name)) is not None:
+            setattr(episode, name, values[copied])
     if sample.support_sizes is not None and sample.support_ids is not None:
         firsts = sample.support_sizes.cumsum() - sample.support_sizes
         episode.support_ids = np.concatenate([sample.support_ids[firsts[run[0]] :] for run in runs])

@@ -1,4 +1,4 @@
-"""The log-probs of a response in progress and, for sampling masks, the tokens among which each was sampled.
+"""The log-probs of a response in progress, with each token's sampling mask and top log-probs if they are wanted.
 
 vLLM's processed log-probs are -inf for what top-p and top-k have cut, so the finite ones among the likeliest are the
 mask. Unlike its `return_sampling_mask`, that is asked for per request: the engine still serves greedy and untruncated
@@ -8,6 +8,8 @@ requests, under either model runner.
 from typing import Any
 
 import numpy as np
+
+from megarl.rollout.engines.messages import Sampling
 
 BUFFERED = 16  # tokens whose masks are found together: for a single row, NumPy's overhead is most of the time
 
@@ -19,7 +21,8 @@ def listed_tokens(top_k: int) -> int:
 
 class TokenLogprobs:
     def __init__(self, listed: int) -> None:
-        """`listed`: how many of the likeliest tokens the request has asked for."""
+        """`listed`: among how many of the likeliest tokens to find the sampling masks; 0 without masks."""
+        self.columns = listed  # of vLLM's `logprobs`
         self._listed, self._logprobs = listed, list[float]()
         self._sizes, self._supports = list[int](), list[np.ndarray]()
         self._rows = 0  # that are buffered
@@ -66,3 +69,36 @@ class TokenLogprobs:
         for row in np.flatnonzero(values[:, -1] > -np.inf):
             sampled[row] -= np.logaddexp.reduce(values[row, is_kept[row]].astype(np.float64))
         self._logprobs += sampled.tolist()
+
+
+class TopLogprobs(TokenLogprobs):
+    """Also keeps the `top` likeliest tokens of each position, with their log-probs."""
+
+    def __init__(self, listed: int, top: int) -> None:
+        super().__init__(listed)
+        self.columns = listed or top
+        self._kept = 1 + min(top, self.columns)  # a mask has no token beyond the listed ones
+        self._top_ids, self._top_values = bytearray(), bytearray()  # copies: a view would keep the whole batch's arrays
+        self._dtypes: tuple[Any, Any] = np.int32, np.float32
+
+    def add(self, ids: np.ndarray, logprobs: np.ndarray) -> None:
+        super().add(ids, logprobs)
+        self._dtypes = ids.dtype, logprobs.dtype
+        self._top_ids += ids[:, : self._kept].tobytes()
+        self._top_values += logprobs[:, : self._kept].tobytes()
+
+    def arrays(self, tokens: int | None = None) -> dict[str, Any]:
+        fields = super().arrays(tokens)
+        ids = np.frombuffer(self._top_ids, self._dtypes[0]).reshape(-1, self._kept)[:tokens]
+        values = np.frombuffer(self._top_values, self._dtypes[1]).reshape(-1, self._kept)[:tokens]
+        renormalisation = fields["logprobs"] - values[:, 0]  # 0 unless a mask has left out tokens that tie
+        top_logprobs = (values[:, 1:] + renormalisation[:, None]).astype(np.float32)
+        return fields | {"top_ids": ids[:, 1:].astype(np.int32), "top_logprobs": top_logprobs}
+
+
+def logprobs_for(sampling: Sampling, vocabulary_size: int) -> TokenLogprobs:
+    """Return an empty collector of the log-probs that a request's `sampling` asks for."""
+    listed = min(listed_tokens(sampling.top_k), vocabulary_size) if sampling.keeps_support else 0
+    if sampling.top_logprobs:
+        return TopLogprobs(listed, min(sampling.top_logprobs, vocabulary_size))
+    return TokenLogprobs(listed)

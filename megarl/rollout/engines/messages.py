@@ -35,6 +35,8 @@ OF_SAMPLES = (
     "images",
     "grammar_index",
     "grammar_masks",
+    "top_ids",
+    "top_logprobs",
 )
 
 
@@ -58,6 +60,7 @@ class Sampling:
     stop: tuple[str, ...] = ()  # texts that also end a response
     ignore_eos: bool = False  # whether no token ends a response
     keeps_support: bool = False  # whether responses list the tokens that top_p and top_k kept
+    top_logprobs: int = 0  # how many of the likeliest tokens responses list at each position, with their log-probs
 
 
 @dataclass(frozen=True)
@@ -98,8 +101,10 @@ class Response:
     episode: dict[str, Any] | None = None
     turn_rewards: np.ndarray | None = None
     images: tuple[Image, ...] | None = None  # of an episode: see Sample.images
-    grammar_index: np.ndarray | None = None  # this and the next: as in Sample
+    grammar_index: np.ndarray | None = None  # this and the rest: as in Sample
     grammar_masks: list[str] | None = None
+    top_ids: np.ndarray | None = None
+    top_logprobs: np.ndarray | None = None
 
     def as_sample(self, index: int, text: str = "", **verdict: Any) -> Sample:
         shared = {name: getattr(self, name) for name in OF_SAMPLES}
@@ -136,7 +141,8 @@ class Response:
         if (excess := len(self.token_ids) - tokens) <= 0:
             return self
         names = ("token_ids", "logprobs", "weight_versions", "routes", "support_sizes", "grammar_index")
-        kept = {name: values[:-excess] for name in names if (values := getattr(self, name)) is not None}
+        of_top = ("top_ids", "top_logprobs")
+        kept = {name: values[:-excess] for name in names + of_top if (values := getattr(self, name)) is not None}
         if self.support_ids is not None:
             kept["support_ids"] = self.support_ids[: kept["support_sizes"].sum()]
         return replace(self, finish_reason="length", **kept)

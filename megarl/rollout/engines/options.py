@@ -111,6 +111,8 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
     given = {name: value for name, value in with_variables(rollout.vllm, "rollout.vllm").items() if name not in ignored}
     if rollout.sampling_mask:
         given["max_logprobs"] = listed_tokens(rollout.top_k)
+    elif config.recipe.score_centering:
+        given["max_logprobs"] = config.recipe.top_logprobs
     overrides = changes if config.data.images else engine_overrides(model, changes)
     options |= {"hf_overrides": overrides} | given
     if rollout.quantization != "none":

@@ -14,7 +14,7 @@ import torch
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.adapters import ADAPTER_ID
 from megarl.rollout.engines.latent_attention import expect_latent_attention
-from megarl.rollout.engines.logprobs import TokenLogprobs, listed_tokens
+from megarl.rollout.engines.logprobs import logprobs_for
 from megarl.rollout.engines.messages import NO_STEP, Refused, Request, Response, Sampling, StartUpdate
 from megarl.rollout.engines.usage import Usage
 from megarl.rollout.engines.vllm_grammars import Grammars
@@ -281,14 +281,14 @@ class Engine:
         if request.grammar and not self._grammars:
             self._grammars = Grammars(self._core.structured_output_manager, waits=current_platform.is_cpu())
         vocabulary_size = self.llm.llm_engine.model_config.get_vocab_size()
-        top_logprobs = min(listed_tokens(sampling.top_k), vocabulary_size) if sampling.keeps_support else 0
+        logprobs = logprobs_for(sampling, vocabulary_size)
         params = SamplingParams(
             temperature=sampling.temperature,
             top_p=sampling.top_p,
             top_k=sampling.top_k,
             max_tokens=sampling.max_tokens,
             seed=request.seed,
-            logprobs=top_logprobs,
+            logprobs=logprobs.columns,
             stop=list(sampling.stop),
             stop_token_ids=[] if sampling.ignore_eos else list(self.ends),
             ignore_eos=sampling.ignore_eos,
@@ -306,7 +306,7 @@ class Engine:
         reasoner = self._grammars.new_reasoner(request.grammar) if request.grammar and self._grammars else None
         internal_id = self.llm.llm_engine.add_request(str(number), prompt, params, lora_request=self._adapter)
         is_processed_by_token = bool(sampling.stop) or self._captures_routes
-        self._outputs.add(internal_id, Generated(TokenLogprobs(top_logprobs), is_processed_by_token))
+        self._outputs.add(internal_id, Generated(logprobs, is_processed_by_token))
         scheduled = self._core.scheduler.requests[internal_id]
         self._scheduled[number] = scheduled, request
         if request.grammar and self._grammars:

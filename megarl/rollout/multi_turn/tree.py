@@ -220,7 +220,7 @@ class Tree:
         is_linear = self.is_linear or not calls
         after_prompt = self.read[self._prompt_length :] if calls or self.is_linear else []
         arrays = self._token_arrays(self.codes.tokens(after_prompt) or [eos], version)
-        supports = [call.response.support_ids for call in calls if call.response.support_ids is not None]
+        support_ids = self._joined("support_ids")
 
         # `context_ids` is needed unless the policy has read exactly the row's prompt, followed by the response.
         read_ids = self.codes.tokens(self.read)
@@ -239,8 +239,10 @@ class Tree:
             failure=end.reason if isinstance(end, Failed) else None,
             routes=self._all_routes(),
             context_ids=np.array(read_ids, np.int32) if needs_context_ids else None,
-            support_sizes=arrays.support_sizes if supports else None,
-            support_ids=np.concatenate(supports) if supports else None,
+            support_sizes=None if support_ids is None else arrays.support_sizes,
+            support_ids=support_ids,
+            top_ids=self._joined("top_ids"),
+            top_logprobs=self._joined("top_logprobs"),
             engine=calls[-1].response.engine if calls else 0,
             messages=messages,
             parents=None if is_linear else np.fromiter(parents, np.int32),
@@ -249,6 +251,11 @@ class Tree:
             images=images if self.codes.processor else None,
             **self._grammar_fields(len(arrays.token_ids)),
         )
+
+    def _joined(self, field: str) -> np.ndarray | None:
+        """Return this array of all turns' responses, end to end, or None if no turn has it."""
+        parts = [values for call in self.calls if (values := getattr(call.response, field)) is not None]
+        return np.concatenate(parts) if parts else None
 
     def _token_arrays(self, read_ids: list[int], default_version: int) -> _TokenArrays:
         """Return the per-token arrays of the response, given the tokens that the policy has read after the prompt.
