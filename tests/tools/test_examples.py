@@ -4,6 +4,7 @@ import importlib.util
 import json
 import re
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -148,3 +149,18 @@ def test_the_counting_examples_pictures_are_held_out_and_its_page_has_the_stored
     stored = json.loads((ROOT / "docs/results/counting.json").read_text())
     assert stored["answers"] == [int(row["answer"]) for row in test]
     assert example.table(stored) in (ROOT / "docs/results/counting.md").read_text()
+
+
+def test_the_page_of_the_corrections_study_has_the_stored_results():
+    stored = json.loads((ROOT / "docs/results/corrections.json").read_text())
+    assert script("corrections/run.py").table(stored) in (ROOT / "docs/results/corrections.md").read_text()
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_the_corrections_study_samples_from_rounded_weights_and_evaluates_the_policy(tmp_path):
+    source = (ROOT / "examples/corrections/run.py").read_text()
+    (tmp_path / "run.py").write_text(source.replace("(1, 2, 3), 80,", "(1, 2, 3), 1,"))
+    subprocess.run([sys.executable, "run.py", "--train", "both", "1"], cwd=tmp_path, check=True, timeout=600)
+    _, step = map(json.loads, (tmp_path / "runs/corrections/both_1/metrics.jsonl").read_text().splitlines())
+    assert step["mismatch/mean"] > 0.03 and step["eval/mismatch/mean"] < 1e-4
