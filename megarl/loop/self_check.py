@@ -31,7 +31,7 @@ def check_learner(job: Job, learner: Learner, *, on_any_device: bool = False) ->
     """Raise WrongGradient if the gradient check fails. It runs only on GPUs, unless `on_any_device`. Collective."""
     log, mesh = job.log, job.mesh
     for replacement in learner.kernels.replacements:
-        log.say(lasting_alarm(CORRECTED, replacement))
+        log.say(lasting_alarm(CORRECTED, replacement, name="kernel_replaced"))
     if not job.config.learner.gradient_check or not (on_any_device or mesh.device.type == "cuda"):
         return
     with phase("gradient_check") as checking:

@@ -98,7 +98,9 @@ class Placement(ABC):
                     break
                 except WeightTransferError as error:
                     if attempt < SYNC_RETRIES:
-                        self._log.say(alarm(CORRECTED, f"{error}; repeating the weight sync"))
+                        self._log.say(
+                            alarm(CORRECTED, f"{error}; repeating the weight sync", name="weight_sync_repeated")
+                        )
                     else:
                         self.on_error(error)
                         self.abandon()
@@ -148,7 +150,7 @@ class Placement(ABC):
         except DamagedWeights as damage:
             if self.config.rollout.damaged_weights == "end":
                 raise
-            self._log.say(alarm(CORRECTED, f"{damage}; continuing with freshly synced weights"))
+            self._log.say(alarm(CORRECTED, f"{damage}; continuing with freshly synced weights", name="damaged_weights"))
 
     def _log_sync_times(self) -> None:
         """Log the seconds spent on each part of weight syncs since the last call, as the times weights_<part>."""
