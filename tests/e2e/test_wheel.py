@@ -72,7 +72,7 @@ def test_every_package_that_megarl_imports_is_declared():
         "fla": "fla_core",
     }
     packages |= {"openai_harmony": "oss_harmony", "xgrammar": "vllm"}  # which pins it
-    packages |= {"mlflow": "mlflow_skinny"}
+    packages |= {"mlflow": "mlflow_skinny", "zmq": "pyzmq"}
     needed = {packages.get(name, name) for name in imported - sys.stdlib_module_names - {"megarl"}}
     # verifiers, with Harbor and its HTTP client. Its pins contradict ours: see environment.python.
     of_another_interpreter = {"verifiers", "harbor", "httpx"}
