@@ -1,5 +1,6 @@
 """A resumed run takes its recorded value for each key that its user doesn't give."""
 
+import errno
 import json
 from functools import reduce
 from pathlib import Path
@@ -50,6 +51,24 @@ def test_a_key_that_is_not_given_keeps_its_value_and_the_run_says_so(capsys):
     assert resume("mine.yaml") == begun
     said = capsys.readouterr().err
     assert "run keeps its recorded" in said and "optim.lr" in said and "recipe.clip_high" in said
+
+
+def test_a_kept_key_of_an_inner_section_is_named_by_itself(capsys):
+    begin("mine.yaml", *NEEDS["reward.judge"], "reward.judge.wait_minutes=0")
+    resume("mine.yaml", "reward.name=judge", "reward.judge.url=http://127.0.0.1:1/v1", "reward.judge.model=m")
+    assert "reward.judge.wait_minutes=0.0" in capsys.readouterr().err
+
+
+def test_a_read_error_of_the_record_loses_no_setting(monkeypatch):
+    begun, real_open, failures = begin("mine.yaml", "run.keep_every=1"), Path.open, [OSError(errno.EIO, "I/O error")]
+
+    def failing_open(path, *arguments, **options):
+        if path.name == "config.yaml" and options.get("encoding") and failures:
+            raise failures.pop()
+        return real_open(path, *arguments, **options)
+
+    monkeypatch.setattr(Path, "open", failing_open)
+    assert resume("mine.yaml") == begun and not failures
 
 
 def test_a_value_that_the_run_has_resolved_is_kept_without_a_message(capsys):
