@@ -87,7 +87,9 @@ def test_a_run_stops_for_a_judge_that_stays_down_and_its_resume_waits_for_it(tmp
         refused = megarl("train", config, tmp_path / "new")
         assert refused.returncode == 2 and "check the server" in refused.stderr
         proxy.is_down = down_until_status_says("reward.judge.url", run)
-        assert "waiting for reward.judge.url" in train(config, run, "--resume").stdout
+        resumed = train(config, run, "reward.judge.wait_minutes=30", "--resume")
+        assert "waiting for reward.judge.url" in resumed.stdout
+        assert "reward.judge.wait_minutes changes from 0.0 to 30.0" in resumed.stderr
     assert samples_of(run) == samples_of(whole) and metrics_of(run) == metrics_of(whole) and not read_waits(run)
 
 
@@ -140,13 +142,15 @@ def test_faults_of_all_services_change_no_sample_or_reward(tmp_path, monkeypatch
         train(config, whole)
         for proxy in proxies.values():
             proxy.share = 0.1
+        patience = {"teacher.wait_minutes": 30, "environment.wait_minutes": 30}
         for step, key in enumerate(["teacher", "environment"], 1):
             proxies[key].is_down = lambda step=step: steps_of(run) >= step
-            assert_stopped(megarl("train", config, run, f"{key}.wait_minutes=0.3", "--resume"), key, step)
+            waits = [f"{name}={minutes}" for name, minutes in (patience | {f"{key}.wait_minutes": 0.3}).items()]
+            assert_stopped(megarl("train", config, run, *waits, "--resume"), key, step)
             proxies[key].is_down = down_until_status_says(key, run)
         is_down = down_until_status_says("reward.judge", run)
         proxies["reward.judge"].is_down = lambda: steps_of(run) >= 3 and is_down()
-        train(config, run, "--resume")
+        train(config, run, "environment.wait_minutes=30", "--resume")
     assert all(proxy.seen.keys() == {None, "down", *proxy.KINDS} for proxy in proxies.values())
     assert samples_of(run) == samples_of(whole) and "lwo" in str(samples_of(run))
     for found, expected in zip(metrics_of(run), metrics_of(whole), strict=True):
