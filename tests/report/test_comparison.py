@@ -94,6 +94,19 @@ def test_a_checkpoint_stands_for_its_evaluation_and_one_run_for_its_first_and_la
         read_run(run / "checkpoints/step_2")
 
 
+def test_a_run_has_the_evaluations_that_were_made_of_its_later_steps(tmp_path):
+    run = record(tmp_path / "run", steps=3, evaluated=(0, 1))
+    for name in ("step_000001", "step_000003", "models_other"):
+        (evaluated(run / "evaluations" / name, [("a", "Why?", ["correct"])]) / "eval.json").write_text("{}")
+    read = read_run(run)
+    assert [(file.step, file.path.parent.name) for file in read.sample_files("eval")] == [
+        (0, "samples"),
+        (1, "samples"),
+        (3, "step_000003"),
+    ]
+    assert read.remarks[-1].endswith(f"for those of megarl eval, name {run}/evaluations/step_000001")
+
+
 def test_a_stage_of_an_earlier_release_begins_at_the_step_that_it_started_from(tmp_path):
     run = record(tmp_path / "stage", steps=3, evaluated=(1, 2, 3))
     first, *later = (run / "metrics.jsonl").read_text().splitlines(keepends=True)

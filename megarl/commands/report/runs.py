@@ -21,6 +21,7 @@ from megarl.study.section import flatten
 from megarl.types import Metrics, UserError
 
 WHOLE_BYTES = 64_000_000  # sample files of one kind are read whole up to this size in all
+EVALUATED_MODEL = re.compile(r"(?:exports_)?step_(\d+)(?:_hf|_adapter)?|hf|adapter")  # folders in RUN/evaluations
 PHASES = ("rollout", "scatter", "annotate", "update", "weight_sync", "evaluate", "checkpoint")
 
 
@@ -37,7 +38,20 @@ class Run:
         if self.is_evaluation:
             return [evaluation_file(self.folder)] if kind == "eval" else []
         last = math.inf if self.until is None else self.until
-        return [file for file in run_files(self.folder) if file.kind == kind and (file.step or 0) <= last]
+        files = [file for file in run_files(self.folder) if file.kind == kind]
+        if kind == "eval":
+            evaluated = (files[-1].step or 0) if files else -1
+            files += [file for file in self.later_evaluations() if (file.step or 0) > evaluated]
+        return [file for file in files if (file.step or 0) <= last]
+
+    def later_evaluations(self) -> list[SampleFile]:
+        """Return the samples that `megarl eval` has made of the run's models, one file for each step, in order."""
+        files = {}
+        for result in sorted(self.folder.glob("evaluations/*/eval.json")):
+            if (name := EVALUATED_MODEL.fullmatch(result.parent.name)) and self.rows:
+                step = int(name[1] or self.rows[-1]["step"])
+                files[step] = evaluation_file(result.parent)._replace(step=step)
+        return [files[step] for step in sorted(files) if files[step].path.is_file()]
 
     def measured(self, pattern: str) -> dict[str, re.Match[str]]:
         """Return the metrics, of any step, whose names match the pattern."""
@@ -62,6 +76,9 @@ def read_run(folder: Path) -> Run:
     if not run.rows:
         why = "has no finished step yet" if (folder / "config.yaml").is_file() else "holds no run (no metrics.jsonl)"
         raise UserError(f"{folder} {why}")
+    shown = run.sample_files("eval")
+    if others := [str(file.path.parent) for file in run.later_evaluations() if file not in shown]:
+        run.remarks.append(f"{folder} shows its own evaluations; for those of megarl eval, name {shlex.join(others)}")
     return run
 
 
