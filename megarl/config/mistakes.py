@@ -1,6 +1,7 @@
 """Validation of plain values, with one line for each mistake."""
 
 import os
+import re
 from collections.abc import Collection
 from types import NoneType
 from typing import Any, get_args
@@ -86,11 +87,44 @@ ELSEWHERE = {
     "lora_r": "learner.lora.rank",
 }
 SECTIONS = ("run", "model", "data", "recipe", "schedule", "optim", "learner", "rollout", "reward", "eval")
+# The sections in which a key of ELSEWHERE has its usual meaning. In others, such as critic, it is that part's own.
+_OF_THE_RUN = ("", "run", "model", "data", "recipe", "schedule", "optim", "learner", "rollout", "reward")
+SYNONYMS = {  # a name in other libraries -> the keys that it may mean, in the sections that have them
+    "epsilon": ("eps",),
+    "adam_epsilon": ("eps",),
+    "beta": ("beta1", "beta2"),
+    "betas": ("beta1", "beta2"),
+    "max_steps": ("max_tool_rounds",),
+    "max_turns": ("max_tool_rounds",),
+    "max_tokens": ("max_response_tokens",),
+    "max_new_tokens": ("max_response_tokens",),
+    "max_grad_norm": ("grad_clip",),
+    "r": ("rank",),
+}
 
 
 def _keys(model: type[BaseModel], section: str) -> Collection[str]:
     found = model.model_fields.get(section)
     return getattr(found.annotation, "model_fields", {}) if found else ()
+
+
+def _advice(model: type[BaseModel], key: str, known: list[str], is_at_top: bool) -> str:
+    """Return the key that an unknown one may stand for: first among those `known` in its own section."""
+    section, _, name = re.sub(r"^tasks\.[^.]+\.", "", key).rpartition(".")
+    foreign = ELSEWHERE.get(name, "")
+    is_foreign = bool(foreign) and (section in _OF_THE_RUN or foreign.startswith(f"{section}."))
+    meanings = [*SYNONYMS.get(name, ()), "" if is_foreign else foreign.rpartition(".")[2]]
+    if own := [meaning for meaning in meanings if meaning in known]:
+        return f", did you mean {' or '.join(own)}?"
+    if is_foreign:
+        return f"; this TRL or verl key is {foreign} here"
+    if name in ("min_p", "repetition_penalty") and section in ("", "rollout", "eval"):
+        return "; the learner can't match its log-probs to that sampling: remove it, or use rollout.top_p"
+    if key == "study":
+        return "; with a study section a config is for megarl study"
+    if is_at_top and (elsewhere := [f"{other}.{name}" for other in SECTIONS if name in _keys(model, other)]):
+        return f", did you mean {' or '.join(elsewhere)}?"
+    return did_you_mean(name, known) or f"; known keys: {', '.join(known)}"
 
 
 def _describe(model: type[BaseModel], prefix: tuple[str, ...], error: Any) -> str:
@@ -104,18 +138,7 @@ def _describe(model: type[BaseModel], prefix: tuple[str, ...], error: Any) -> st
             section = section.model_fields[part].annotation if of_keys else get_args(section)[1]
             if NoneType in get_args(section):
                 section = next(option for option in get_args(section) if option is not NoneType)
-        known = list(section.model_fields)
-        elsewhere = [f"{name}.{location[-1]}" for name in SECTIONS if location[-1] in _keys(model, name)]
-        hint = did_you_mean(location[-1], known) or f"; known keys: {', '.join(known)}"
-        if location[-1] in ELSEWHERE:
-            hint = f"; this TRL or verl key is {ELSEWHERE[location[-1]]} here"
-        elif location[-1] in ("min_p", "repetition_penalty"):
-            hint = "; the learner can't match its log-probs to that sampling: remove it, or use rollout.top_p"
-        elif key == "study":
-            hint = "; with a study section a config is for megarl study"
-        elif elsewhere and len(location) == 1:
-            hint = f", did you mean {' or '.join(elsewhere)}?"
-        return f"{key} is not a known key{hint}"
+        return f"{key} is not a known key{_advice(model, key, list(section.model_fields), len(location) == 1)}"
     given = public(error["input"], key)
     if kind == "missing":
         return f"{key} is required"

@@ -6,7 +6,6 @@ change speed, memory or rounding, and may be set.
 
 import ast
 import importlib.util
-from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from pathlib import Path
 
@@ -77,23 +76,26 @@ def check_not_owned(arguments: VllmArguments) -> None:
                 raise UserError(f"rollout.vllm.{name} can't be set: {fix}")
 
 
-def check_known(names: Iterable[str]) -> None:
-    """Raises UserError for an argument that the installed vLLM doesn't have."""
+def check_known(arguments: VllmArguments) -> None:
+    """Raises UserError for an argument that the installed vLLM doesn't have, or a text for one of its booleans."""
     known = engine_arguments()
-    for name in names:
+    for name, value in arguments.items():
         if known and name not in known:
             hint = did_you_mean(name.replace("-", "_").lstrip("_"), known) or "; see vllm.EngineArgs"
             raise UserError(f"rollout.vllm.{name} is not an argument of the installed vLLM{hint}")
+        if isinstance(value, str) and known.get(name) in ("bool", "bool | None"):
+            raise UserError(f"rollout.vllm.{name}={value!r}: should be a boolean, true or false")
 
 
-def engine_arguments() -> list[str]:
-    """Return the fields of vllm.EngineArgs; none without vLLM.
+def engine_arguments() -> dict[str, str]:
+    """Return the fields of vllm.EngineArgs with their annotations; none without vLLM.
 
     They are read from its source: importing vLLM takes seconds, and sets variables that the ranks would inherit.
     """
     spec = importlib.util.find_spec("vllm")
     if spec is None or spec.origin is None:
-        return []
+        return {}
     module = ast.parse((Path(spec.origin).parent / "engine" / "arg_utils.py").read_text(encoding="utf-8"))
     (arguments,) = [node for node in module.body if isinstance(node, ast.ClassDef) and node.name == "EngineArgs"]
-    return [ast.unparse(field.target) for field in arguments.body if isinstance(field, ast.AnnAssign)]
+    fields = [field for field in arguments.body if isinstance(field, ast.AnnAssign)]
+    return {ast.unparse(field.target): ast.unparse(field.annotation) for field in fields}

@@ -1,4 +1,7 @@
-"""YAML 1.2 with its core schema, by ruamel.yaml: decimal numbers, true and false, null; other scalars are text."""
+"""YAML 1.2 with its core schema, by ruamel.yaml: decimal numbers, true and false, null; other scalars are text.
+
+Of YAML 1.1 it keeps the merge key, `<<`.
+"""
 
 import io
 import re
@@ -7,7 +10,7 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Any
 
-from ruamel.yaml import YAML, AliasEvent, MappingNode, ScalarNode
+from ruamel.yaml import YAML, AliasEvent, MappingNode, ScalarNode, SequenceNode
 from ruamel.yaml.composer import Composer
 from ruamel.yaml.constructor import SafeConstructor
 from ruamel.yaml.error import YAMLError as RuamelError
@@ -26,6 +29,12 @@ CORE = {  # tag -> the pattern of its plain scalars
     "int": r"[-+]?[0-9]+|0o[0-7]+|0x[0-9a-fA-F]+",
     "float": r"[-+]?(?:\.[0-9]+|[0-9]+(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]+)?|[-+]?\.(?:inf|Inf|INF)|\.(?:nan|NaN|NAN)",
 }
+SWITCH_WORDS = {  # what people write for a boolean
+    **dict.fromkeys(("true", "yes", "on", "1", "enabled"), True),
+    **dict.fromkeys(("false", "no", "off", "0", "disabled"), False),
+}
+_OLDER_BOOL = re.compile(r"yes|Yes|YES|no|No|NO|on|On|ON|off|Off|OFF")
+_OLDER_INT = re.compile(r"[-+]?[1-9][0-9]*(?:_[0-9]+)+")
 _PLAIN = re.compile("|".join(f"(?P<{name}>{pattern})" for name, pattern in CORE.items()))
 _TAGS = {name: Tag(suffix=TAG + name) for name in (*CORE, "str", "seq", "map")}
 # Characters that are line breaks in YAML 1.1 but text in 1.2 -> noncharacters that replace them for the parser.
@@ -46,8 +55,11 @@ class InvalidYAML(YAMLError):
         self.problem, self.problem_mark, self.hint = problem, mark, hint
 
 
-def load(text: str, on_comment: OnComment | None = None) -> Any:
-    """Return the value that `text` holds. Raises InvalidYAML."""
+def load(text: str, on_comment: OnComment | None = None, older_types: bool = False) -> Any:
+    """Return the value that `text` holds. Raises InvalidYAML.
+
+    With `older_types`, the values yes, no, on, off and 1_000 are what PyYAML and OmegaConf make of them.
+    """
     if len(text) > MAX_CHARACTERS:
         raise InvalidYAML(f"longer than {MAX_CHARACTERS:,} characters")
     reader, text = YAML(typ="safe", pure=True), text.translate(_HIDE)
@@ -56,7 +68,9 @@ def load(text: str, on_comment: OnComment | None = None) -> Any:
     try:
         if (root := reader.compose(text)) is None:
             return None
-        value = reader.constructor.construct_document(root)
+        if older_types:
+            _retype(root)
+        value = _unshared(reader.constructor.construct_document(root))
         repr(value)  # raises if a number has too many digits to be shown or recorded
     except (RuamelError, ValueError, LookupError, TypeError, OverflowError, AssertionError) as error:
         mark = getattr(error, "problem_mark", None)
@@ -83,6 +97,32 @@ def is_text(text: str) -> bool:
     except UnicodeEncodeError:
         return False
     return True
+
+
+def _retype(node: Any) -> None:
+    """Give the values below a node their older types. Keys stay texts."""
+    if isinstance(node, MappingNode):
+        for _, value in node.value:
+            _retype(value)
+    elif isinstance(node, SequenceNode):
+        for item in node.value:
+            _retype(item)
+    elif not node.style:
+        _retype_scalar(node)
+
+
+def _retype_scalar(node: Any) -> None:
+    if _OLDER_BOOL.fullmatch(node.value):
+        node.value, node.tag = str(SWITCH_WORDS[node.value.lower()]), _TAGS["bool"]
+    elif _OLDER_INT.fullmatch(node.value):
+        node.tag = _TAGS["int"]
+
+
+def _unshared(value: Any) -> Any:
+    """Return a value with a copy of each alias, so that an override changes it in one place."""
+    if isinstance(value, dict):
+        return {key: _unshared(item) for key, item in value.items()}
+    return [*map(_unshared, value)] if isinstance(value, list) else value
 
 
 def _hint(text: str, mark: Any) -> str:
@@ -122,6 +162,8 @@ class _Composer(Composer):
             raise InvalidYAML(f"{node.tag:.60} is not a tag of YAML 1.2's core schema", event.start_mark)
         for inner, depth in _within(node, self.depth) if isinstance(event, AliasEvent) else ():
             self._count(event, inner.value if isinstance(inner, ScalarNode) else "", depth)
+        if isinstance(node, MappingNode):
+            _merge(node)
         return node
 
     def _count(self, event: Any, text: str, depth: int) -> None:
@@ -131,6 +173,25 @@ class _Composer(Composer):
         if self.values > MAX_VALUES or self.characters > MAX_CHARACTERS:
             limits = f"{MAX_VALUES:,} values or {MAX_CHARACTERS:,} characters"
             raise InvalidYAML(f"more than {limits}, with aliases expanded", event.start_mark)
+
+
+def _merge(node: Any) -> None:
+    """Replace a mapping's `<<` by the entries of its mappings. Own keys win, then those of an earlier mapping.
+
+    ruamel.yaml's merging would let a key that is given twice pass.
+    """
+    merges = [entry for entry in node.value if entry[0].value == "<<" and not entry[0].style]
+    if not merges:
+        return
+    if len(merges) > 1:
+        raise InvalidYAML("<< is given twice; write <<: [*first, *second]", merges[1][0].start_mark)
+    ((merge_key, merged),) = merges
+    node.value.remove(merges[0])
+    for source in merged.value if isinstance(merged, SequenceNode) else [merged]:
+        if not isinstance(source, MappingNode):
+            raise InvalidYAML("<< needs a mapping such as *NAME, or a list of them", merge_key.start_mark)
+        present = {str(key.value) for key, _ in node.value}
+        node.value += [(key, value) for key, value in source.value if str(key.value) not in present]
 
 
 class _Constructor(SafeConstructor):

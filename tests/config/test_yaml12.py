@@ -21,8 +21,35 @@ def test_anything_else_is_the_text_it_is(text):
     assert yaml12.load(text) == text and yaml12.load(f"key: {text}") == {"key": text}
 
 
-def test_a_number_is_no_key_like_another_and_there_are_no_merge_keys():
-    assert yaml12.load("a: &a {x: 1}\nb: {<<: *a}") == {"a": {"x": 1}, "b": {"<<": {"x": 1}}}
+@pytest.mark.parametrize(
+    "text",
+    [
+        "a: &a {x: 1, y: 2}\nb: {y: 3, <<: *a}",
+        "a: &a {x: 1}\nb: &b {<<: *a, y: 2}\nc: &c {x: 3, z: 4}\nd: {<<: [*b, *c]}",
+        "b: {<<: {x: [1]}, '<<': 2}",
+        "a: &a {x: {y: 1}}\nb:\n  <<: *a\n  x: {z: 2}",
+    ],
+)
+def test_the_merge_key_does_what_it_does_in_pyyaml(text):
+    assert yaml12.load(text) == yaml.safe_load(text)
+
+
+@pytest.mark.parametrize("text", ["{<<: 1}", "{<<: [a]}", "{<<: {}, <<: {}}", "{<<: {a: 1}, b: 1, b: 2}"])
+def test_a_wrong_merge_is_refused(text):
+    with pytest.raises(yaml12.InvalidYAML, match="<<|b is given twice"):
+        yaml12.load(text)
+
+
+def test_an_alias_is_a_copy():
+    value = yaml12.load("a: &a {x: {y: 1}}\nb: *a\nc: {<<: *a}")
+    value["a"]["x"]["y"] = 2
+    assert value["b"] == value["c"] == {"x": {"y": 1}}
+
+
+def test_older_types_are_those_of_pyyaml():
+    text = "a: [yes, No, ON, off, 'no', n, 1_000, 1__0x]\nb: {c: &c no, d: *c}"
+    assert yaml12.load(text, older_types=True) == yaml.safe_load(text)
+    assert yaml12.load("on: no", older_types=True) == {"on": False}
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """Launch scripts and files of overrides: what is read, and that nothing is guessed."""
 
 import subprocess
+from itertools import product
 
 import pytest
 
@@ -211,3 +212,26 @@ def test_a_scripts_constants_are_expanded(settings):
 )
 def test_a_variable_that_may_have_another_value_is_not_expanded(settings, text):
     assert settings(f"{text}\npython -m t a.n=$n")["a.n"].doubt
+
+
+def conditions():
+    operands = ["$E", '"$E"', "$U", "${U:-}", '${U:-""}', '""$E', "x$E", "$W", '"$W"', "$G", "$N", "1", "a", "$UID"]
+    for opening, closing in (("[", "]"), ("[[", "]]")):
+        for left in operands:
+            yield from (f"{opening} {operator}{left} {closing}" for operator in ("", "-n ", "-z ", "! -z "))
+            for sign, right in product(("=", "!=", "-eq"), ("$E", '"$W"', "$G", "$P", "1")):
+                yield f"{opening} {left} {sign} {right} {closing}"
+    yield "shopt -s nocasematch; [[ A == a ]]"
+    yield "IFS=,; L=a,b; [ $L = a,b ]"
+
+
+@pytest.mark.processes
+def test_a_branch_is_the_one_that_bash_takes_or_else_its_value_is_in_doubt(settings):
+    lines = [f"if {condition}; then v{number}=1; else v{number}=0; fi" for number, condition in enumerate(conditions())]
+    keys = " ".join(f"a.v{number}=$v{number}" for number in range(len(lines)))
+    script = "\n".join(["E=; W='a b'; G='*'; N=1; P='@(a|b)'", *lines, f"python -m t {keys}"])
+    printed = subprocess.run(["bash", "-c", f'python() {{ echo "$@"; }}\n{script}'], text=True, capture_output=True)
+    expected = dict(word.split("=") for word in printed.stdout.split()[2:])
+    sure = {key: str(setting.value) for key, setting in settings(script).items() if not setting.doubt}
+    assert [lines[int(key[3:])] for key in sure if sure[key] != expected[key]] == []
+    assert len(sure) > len(lines) / 3

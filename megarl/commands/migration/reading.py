@@ -22,6 +22,7 @@ OPEN_LIST = re.compile(r"\+*\w+\.[\w.]+=[\[{]")
 DELETION = re.compile(r"~\w+(?:\.\w+)+")
 CONFIG_NAME = re.compile(r"(?:--config-name|-cn)(?:=(.*))?", re.S)
 NOT_TEXT = re.compile("|".join(yaml12.CORE.values()))
+GROUPED_NUMBER = re.compile(r"[1-9][0-9]{0,17}(?:_[0-9]{1,18}){1,6}")
 YAML_KEY = re.compile(r"""[\w."'-]+:(?:\s|$)|---|\{\s*"|\{\s*$""")
 
 
@@ -68,7 +69,7 @@ def overridden(settings: Settings, arguments: list[str]) -> Settings:
 
 def _of_yaml(file: str, text: str) -> Settings:
     try:
-        values = yaml12.load(text)
+        values = yaml12.load(text, older_types=True)
     except yaml12.InvalidYAML as error:
         where = f", line {error.problem_mark.line + 1}" if error.problem_mark else ""
         raise UserError(
@@ -153,6 +154,8 @@ def _parsed(key: str, text: str, where: str) -> Iterator[tuple[str, Setting]]:
         value: Any = text[1:-1]
     elif key == "version":  # 0.20 is not 0.2
         value = text
+    elif GROUPED_NUMBER.fullmatch(text):
+        value = int(text)
     elif text.startswith(("[", "{")) or text not in ("", "~") and NOT_TEXT.fullmatch(text):
         try:
             value = yaml12.load(re.sub(r"([{,]\s*\w+):", r"\1: ", text) if text[0] == "{" else text)

@@ -16,6 +16,7 @@ COMPARISONS = {"-eq": "==", "-ne": "!=", "-lt": "<", "-le": "<=", "-gt": ">", "-
 SETS_ANY_VARIABLE = ("source", ".", "eval")
 SETS_ITS_ARGUMENTS = ("read", "readarray", "mapfile", "getopts", "printf", "unset")
 NAME = re.compile(r"[A-Za-z_]\w*")
+ONE_WORD = re.compile(r"[^\s*?[{~]+")  # that the shell neither splits nor expands
 PLAIN_DECLARATION = re.compile(r"-[aAgrx]+")  # other flags, such as -i, change how a value is read
 CHANGES_A_NUMBER = re.compile(r"\+\+|--|(?<![=!<>])=(?!=)")
 Status = bool | str  # whether a command succeeds, or why that is not known
@@ -37,7 +38,7 @@ class _Call:
 
 def commands(file: str, script: str) -> list[Command]:
     """Raises UserError. An assignment counts as a command too, because a list of overrides can't be told from one."""
-    reader = _Reader(Variables(file))
+    reader = _Reader(Variables(file, is_batch_job="\n#SBATCH" in script))
     try:
         reader.run(parse(file, script))
     except RecursionError:
@@ -52,6 +53,7 @@ class _Reader:
         self.variables, self.commands = variables, list[Command]()
         self._functions: dict[str, Node] = {}
         self._calls: list[_Call] = []
+        self._doubt_of_patterns = ""  # once they may ignore case
 
     def run(self, node: Node) -> Status:
         has_returned = self._calls[-1].has_returned if self._calls else False
@@ -130,6 +132,8 @@ class _Reader:
         arguments = [part for part in parts if not part.type.endswith(("variable_assignment", "redirect"))]
         words = [word for part in arguments for word in self.variables.arguments(part)]
         program, line = words[0].text if words else "", line_of(node)
+        if program == "shopt" and any(word.text == "nocasematch" for word in words):
+            self._doubt_of_patterns = unknown
         if program in SETS_ANY_VARIABLE and not words[-1].text.endswith("/activate"):
             doubt = f"line {line} may set any variable: run it in your shell, and remove it from a copy"
             self.variables.doubt_of_others = doubt
@@ -260,7 +264,7 @@ class _Reader:
 
     def _case(self, subject: Node, items: list[Node]) -> None:
         value = self.variables.word(subject, is_operand=True)
-        doubt = value.doubt
+        doubt = value.doubt or self._doubt_of_patterns
         for item in items:
             pattern_nodes = item.children_by_field_name("value")
             patterns = [self.variables.pattern(pattern) for pattern in pattern_nodes]
@@ -281,19 +285,36 @@ class _Reader:
         return second if first is is_and or second is (not is_and) else first
 
     def _test(self, node: Node) -> Status:
-        words = [self.variables.word(part, is_operand=True) for one in node.children[1:-1] for part in _leaves(one)]
-        if doubt := joined(words, 0).doubt:
+        words = self._operands(node)
+        if doubt := joined(words, 0).doubt or self._doubt_of_patterns:
             return doubt
+        texts = {word.text for word in words}
         match [word.text for word in words]:
+            case []:
+                return False
+            case [sign, _] | [_, sign] if sign in ("=", "==", "!=", *COMPARISONS) and not {"-n", "-z", "!"} & texts:
+                return False  # an operand is missing, which is an error
             case [text] | ["-n", text]:
                 return bool(text)
             case ["-z", text]:
                 return not text
-            case [left, "=" | "==" | "!=" as sign, right] if not {*"*?["} & {*right}:
+            case [left, "=" | "==" | "!=" as sign, right] if not {*"*?[(\\"} & {*right}:
                 return (left == right) != (sign == "!=")
             case [left, sign, right] if sign in COMPARISONS and INTEGER.fullmatch(left) and INTEGER.fullmatch(right):
                 return bool(OPERATORS[COMPARISONS[sign]](int(left), int(right)))
         return self.variables.unknown(node).doubt
+
+    def _operands(self, test: Node) -> list[Word]:
+        """Return the words of a test. In single brackets, an expansion without quotes may be no word, or several."""
+        words = []
+        for part in (leaf for child in test.children[1:-1] for leaf in _leaves(child)):
+            word = self.variables.word(part, is_operand=True)
+            is_split = test.children[0].type == "[" and part.type not in ("string", "raw_string") and part.is_named
+            if is_split and not word.text and not word.doubt and not {*"'\""} & {*text_of(part)}:
+                continue
+            is_unsure = is_split and (not ONE_WORD.fullmatch(word.text) or self.variables.splits(word.text))
+            words.append(replace(word, doubt=word.doubt or self.variables.unknown(part).doubt) if is_unsure else word)
+        return words
 
 
 def _as_override(assignment: Node, value: Word) -> Word:

@@ -19,6 +19,10 @@ LITERALS = ("word", "number", "extglob_pattern", "regex", "test_operator", "vari
 EXPANSIONS = ("simple_expansion", "expansion")
 BEYOND_FNMATCH = re.compile(r"\\|\[\^|\[:|[?*+@!]\(")  # escapes, and classes and groups that only bash has
 BRACE_LIST = re.compile(r"\{[^{}:]*,[^{}:]*}")  # with a colon, it is one of Hydra's mappings
+SET_BY_BASH = re.compile(
+    r"BASH(_\w+|PID|OPTS)?|S?RANDOM|SECONDS|EPOCH\w+|LINENO|E?UID|GROUPS|PPID|HOSTTYPE|MACHTYPE|OSTYPE|HOSTNAME|"
+    r"FUNCNAME|PIPESTATUS|SHELLOPTS|OPTIND|IFS"
+)
 INTEGER = re.compile(r"-?(?:0|[1-9]\d{,17})")
 OPERATORS: dict[str, Callable[[int, int], Any]] = {
     **{"+": operator.add, "-": operator.sub, "*": operator.mul, "/": operator.floordiv, "%": operator.mod},
@@ -45,7 +49,8 @@ def _unquoted_text(node: Node) -> str:
 class Variables:
     """The script's variables, each as an array, over those of megarl's own environment."""
 
-    def __init__(self, file: str) -> None:
+    def __init__(self, file: str, is_batch_job: bool = False) -> None:
+        self._is_batch_job = is_batch_job
         self.file, self.assigned = file, dict[str, list[Word]]()
         self.doubt_of_others = ""  # once the script may have set variables out of sight
         self.doubt = ""  # why the present statement may not run
@@ -63,15 +68,28 @@ class Variables:
             return self.assigned.get("@", [])[int(name) - 1 : int(name)]
         if self.doubt_of_others and name.isidentifier():
             return [Word(f"${name}", line, self.doubt_of_others)]
+        if SET_BY_BASH.fullmatch(name) or self._is_batch_job and name.startswith("SLURM_") and name not in os.environ:
+            return [Word(f"${name}", line, f"${name} is known only once the script runs")]
         if name in os.environ and is_key_variable(name, os.environ[name]):
             return [Word(f"${name}", line, f"${name} is a secret, which megarl doesn't write to a config")]
         return [Word(os.environ[name], line)] if name in os.environ else []
+
+    def splits(self, text: str) -> bool:
+        """Return whether the script's own IFS may split an expansion otherwise than at its blanks."""
+        if "IFS" not in self.assigned:
+            return False
+        separators = joined(self.assigned["IFS"], 0).text
+        is_of_blanks = bool(re.fullmatch(r"\$'(\\[nt]| )*'", separators))  # as in IFS=$'\n\t'
+        is_known = is_of_blanks or not joined(self.assigned["IFS"], 0).doubt
+        return not is_known or len(text.split()) > 1 or not is_of_blanks and bool({*separators} & {*text})
 
     def arguments(self, node: Node) -> list[Word]:
         """Return the words that a node gives a command or an array."""
         inner = node.named_children[0] if node.type == "string" and node.named_child_count == 1 else node
         if inner.type in EXPANSIONS and (found := re.fullmatch(r"\$\{?(\w+|[@*])(\[[@*]])?}?", text_of(inner))):
             words = self.get(found[1], line_of(node))
+            if inner is node and any(self.splits(word.text) for word in words):
+                return [replace(word, doubt=word.doubt or self.unknown(node).doubt) for word in words]
             if not words or found[2] or found[1] in "@*":
                 return words
         if text_of(inner).startswith("${@:") and not self.get("@", line_of(node)):
@@ -80,6 +98,8 @@ class Variables:
         if node.type == "concatenation" and BRACE_LIST.search(_unquoted_text(node)):
             return [replace(word, doubt=self.unknown(node).doubt)]
         if any(part.type in EXPANSIONS for part in (node.children if node.type == "concatenation" else [node])):
+            if self.splits(word.text):
+                return [replace(word, doubt=word.doubt or self.unknown(node).doubt)]
             return [replace(word, text=text) for text in word.text.split()] or [word] * bool(word.doubt)
         return [word]
 

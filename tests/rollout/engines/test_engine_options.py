@@ -163,7 +163,7 @@ def test_vllm_reads_the_gpu_only_options_as_they_are_meant():
 
     from megarl.config.rollout import LOWEST_TEMPERATURE, RolloutConfig
 
-    assert engine_arguments() == [field.name for field in fields(EngineArgs)]
+    assert [*engine_arguments()] == [field.name for field in fields(EngineArgs)]
     assert SamplingParams(temperature=1e-7).temperature == LOWEST_TEMPERATURE
     assert "fp8" in CacheDType.__args__
     for scheme in RolloutConfig.model_fields["quantization"].annotation.__args__[1:]:
