@@ -7,7 +7,7 @@ check the `Rule` rows on the recorded metrics. None of them is harmful: the rule
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from itertools import pairwise
-from math import inf
+from math import ceil, inf
 from typing import Any, Protocol
 
 import numpy as np
@@ -19,6 +19,7 @@ from megarl.runtime.messages.log import ADVICE, CORRECTED, Severity
 from megarl.types import Metrics
 
 WINDOW = 10  # steps that are averaged, at the beginning and at the end
+ENOUGH_GROUPS = 80  # from which their share of mixed ones is told
 GRAD_NORM = "optim/grad_norm_max"
 FAILED_VERDICTS = 0.01  # share of a step's verdicts that may be timeout or error
 FAILED_CALLS, ENOUGH_CALLS = 0.95, 20  # a tool fails nearly always: on this share of at least so many calls
@@ -118,6 +119,13 @@ def may_ignore_scores(run: Run) -> bool:
 
 def has_no_groups(run: Run) -> bool:
     return run.settings.get("schedule.samples_per_prompt") == 1 or distils(run)
+
+
+def may_be_chance(run: Run) -> bool:
+    """Whether WINDOW steps have too few groups to show that few are mixed, and more steps don't show it either."""
+    steps = ceil(ENOUGH_GROUPS / run.settings.get("schedule.prompts_per_step", ENOUGH_GROUPS))
+    mixed = [row["groups/mixed"] for row in run.rows if "groups/mixed" in row][-steps:]
+    return steps > WINDOW and (len(mixed) < steps or sum(mixed) / steps >= 0.1)
 
 
 def has_varied_scores(run: Run) -> bool:
@@ -339,7 +347,7 @@ ALARMS = (
         f"Use problems that the model sometimes solves, or raise schedule.samples_per_prompt, {_STAGE}. "
         "Dynamic sampling (recipe.backfill) fills the batch, but only by generating more.",
         below=0.1,
-        unless=lambda run: has_no_groups(run) or has_varied_scores(run),
+        unless=lambda run: has_no_groups(run) or has_varied_scores(run) or may_be_chance(run),
     ),
     Rule(
         ADVICE,

@@ -1,4 +1,9 @@
-"""The rules that stop a run which learns nothing: its reward gives no verdicts, or its steps make no updates."""
+"""The rules that stop a run which learns nothing: its reward gives no verdicts, or its steps make no updates.
+
+Each rule waits for so many groups that a healthy run, of any batch size and length, is stopped with a chance below
+FALSE_ALARM. A streak can begin at every step, so one that begins later has to be longer. Prompts come in random order;
+without data.shuffle, a streak must also cover all of them.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Sequence
@@ -7,6 +12,7 @@ from typing import Any
 from megarl.config import Config
 from megarl.config.tasks import about
 from megarl.rewards.unscored import FINISHED
+from megarl.runtime.chance import chance_at, trials_without
 from megarl.runtime.messages.harmful import Harmful
 from megarl.runtime.messages.log import is_first
 from megarl.runtime.messages.terminal import harmful
@@ -14,7 +20,11 @@ from megarl.types import Metrics, Rollout, SampleGroup
 
 STEPS_WITHOUT_VERDICT = 3
 STEPS_WITHOUT_UPDATE = 10
-ENOUGH_GROUPS = 8  # of a task with a small share of each step, so that a few hard problems don't stop the run
+# What a healthy run has at least, in every step:
+SHARE_WITH_VERDICT = 0.1  # of each task's groups that its reward sees
+SHARE_WITH_ADVANTAGE = 0.02  # of its groups
+SHARE_APPLIED = 0.9  # of the steps that have an advantage
+_IDLE = "idle steps"  # the name of that streak; the others have those of their tasks
 
 
 class StopRules:
@@ -26,6 +36,9 @@ class StopRules:
     def __init__(self, config: Config, state: dict[str, Any]) -> None:
         self._config, self._state = config, state
         state.setdefault("idle_steps", 0)  # consecutive steps without an update
+        state.setdefault("wasted_steps", 0)  # those of them that had an advantage
+        state.setdefault("steps", 0)  # that the run has done
+        state.setdefault("first_prompts", {})  # streak -> those of its first step, until one has come again
         state.setdefault("failing", {})  # task -> its consecutive steps without a verdict, their groups, and a reason
         state.setdefault("score_ranges", {})  # task without a notion of correctness -> its lowest and highest score
 
@@ -38,28 +51,30 @@ class StopRules:
         by_task = defaultdict[str, list[SampleGroup]](list)
         for group in (*rollout.groups, *rollout.replaced):
             by_task[group.prompt.task].append(group)
+        self._state["steps"] = step + 1
         is_solved = True
         for task, groups in by_task.items():
             self._count_verdicts(task, groups)
             is_solved &= self._is_solved(task, groups)
         if is_solved or self._has_update(metrics, has_advantage):
-            self._state["idle_steps"] = 0
+            self._state["idle_steps"] = self._state["wasted_steps"] = 0
         elif not self._config.recipe.needs_critic or step >= self._config.critic.head_start_steps:
             self._state["idle_steps"] += 1
+            self._state["wasted_steps"] += has_advantage
+            self._follow_order(_IDLE, self.idle_steps, rollout.groups)
 
     def check(self) -> None:
         """Raise HarmfulFinding if the steps so far break a rule that run.accept doesn't name."""
         config = self._config
-        least_groups = min(ENOUGH_GROUPS, STEPS_WITHOUT_VERDICT * config.schedule.prompts_per_step)
         for task, (steps, groups, reason) in self._state["failing"].items():
-            if config.learns_from_rewards and steps >= STEPS_WITHOUT_VERDICT and groups >= least_groups:
+            if config.learns_from_rewards and self._lacks_verdicts(task, steps, groups):
                 self._report(
                     Harmful.NO_VERDICTS,
                     about(task, f"no response of the last {steps} steps got a verdict, mostly because of: {reason}")
                     + "; fix the reward or the environment and continue with --resume (run.accept_code allows edited "
                     "code)",
                 )
-        if self.idle_steps >= STEPS_WITHOUT_UPDATE:
+        if self._lacks_updates():
             self._report(
                 Harmful.NO_UPDATES,
                 f"the last {self.idle_steps} steps made no update: their samples had no advantage or were filtered "
@@ -67,6 +82,32 @@ class StopRules:
                 "with easier problems in data.train, a higher schedule.samples_per_prompt or "
                 "rollout.max_response_tokens, or a reward.correct_at that right answers reach",
             )
+
+    def _lacks_verdicts(self, task: str, steps: int, groups: int) -> bool:
+        chance = self._chance_of_streak(steps) / len(self._config.of_tasks)
+        is_unlikely = groups >= trials_without(SHARE_WITH_VERDICT, chance)
+        return steps >= STEPS_WITHOUT_VERDICT and is_unlikely and task not in self._state["first_prompts"]
+
+    def _lacks_updates(self) -> bool:
+        """Whether too many groups have had no advantage, or too many steps have made nothing of theirs."""
+        steps, chance = self.idle_steps, self._chance_of_streak(self.idle_steps) / 2
+        if self._state["wasted_steps"] >= max(trials_without(SHARE_APPLIED, chance), STEPS_WITHOUT_UPDATE):
+            return True
+        groups = (steps - self._state["wasted_steps"]) * self._config.schedule.prompts_per_step
+        is_unlikely = groups >= trials_without(SHARE_WITH_ADVANTAGE, chance)
+        return steps >= STEPS_WITHOUT_UPDATE and is_unlikely and _IDLE not in self._state["first_prompts"]
+
+    def _chance_of_streak(self, steps: int) -> float:
+        """Return what a rule may risk on the streak of the last `steps` steps."""
+        return chance_at(max(self._state["steps"] - steps, 0) + 1)
+
+    def _follow_order(self, streak: str, steps: int, groups: Sequence[SampleGroup]) -> None:
+        """In a fixed order, a streak has covered all prompts once one of its first has come again."""
+        first_prompts, prompts = self._state["first_prompts"], [group.prompt.id for group in groups]
+        if steps == 1 and not self._config.data.shuffle:
+            first_prompts[streak] = prompts
+        elif {*prompts}.intersection(first_prompts.get(streak, ())):
+            del first_prompts[streak]
 
     def _report(self, finding: Harmful, message: str) -> None:
         if finding not in self._config.run.accept or is_first((finding, self)):
@@ -82,6 +123,7 @@ class StopRules:
         elif reasons:
             steps, group_count, _ = failing.get(task, (0, 0, ""))
             failing[task] = [steps + 1, group_count + len(groups), " ".join(reasons.most_common(1)[0][0].split())]
+            self._follow_order(task, steps + 1, groups)
 
     def _is_solved(self, task: str, groups: Sequence[SampleGroup]) -> bool:
         """Whether all responses are right. Without a notion of correctness, right is the highest of varying scores."""

@@ -1,12 +1,15 @@
-"""A run stops after three steps without a verdict or ten without an update, and a healthy run never does."""
+"""A run stops after enough steps and groups without a verdict or an update, and a healthy run doesn't."""
 
 import json
+from bisect import bisect_left
+from functools import partial
+from itertools import pairwise
 
 import numpy as np
 import pytest
 
 from megarl.config import load_config
-from megarl.monitoring.stop_rules import StopRules
+from megarl.monitoring.stop_rules import SHARE_WITH_ADVANTAGE, SHARE_WITH_VERDICT, StopRules
 from megarl.runtime.messages.terminal import HarmfulFinding, accepting, findings_of
 from megarl.study.config import load_study
 from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup
@@ -16,13 +19,13 @@ UPDATED = {"updates/count": 1, "updates/refused": 0, "optim/grad_norm_max": 0.5}
 SKIPPED = {"updates/count": 0}
 
 
-def group(statuses, task="", score=None):
+def group(statuses, task="", score=None, name="p"):
     samples = [Sample(0, NONE, NONE, "", "stop", NONE, RewardStatus(name), score=score) for name in statuses.split()]
-    return SampleGroup(Prompt("p", "", NONE, "", "set", task=task), samples, has_correctness=score is None)
+    return SampleGroup(Prompt(name, "", NONE, "", "set", task=task), samples, has_correctness=score is None)
 
 
 def step(*groups, metrics=SKIPPED, has_advantage=False):
-    return Rollout([*groups]), metrics, has_advantage
+    return Rollout([*groups] * (64 // len(groups))), metrics, has_advantage
 
 
 LEARNS = step(group("correct wrong"), metrics=UPDATED, has_advantage=True)
@@ -32,9 +35,8 @@ FAILS, CUT = step(group("error truncated")), step(group("truncated truncated"))
 
 def stop_of(steps, *overrides):
     """Return the step, from 1, after which the run stops, and the finding. The run is resumed after every step."""
-    config = load_config(
-        "quickstart", ["recipe=grpo", "schedule.prompts_per_step=1", "schedule.minibatch_prompts=1", *overrides]
-    )
+    settings = ["recipe=grpo", "schedule.prompts_per_step=64", "schedule.minibatch_prompts=1"]
+    config = load_config("quickstart", [*settings, *overrides])
     state = {}
     for number, arguments in enumerate(steps):
         rules = StopRules(config, state := json.loads(json.dumps(state)))
@@ -78,8 +80,44 @@ def test_distillation_needs_neither_verdicts_nor_advantages():
 
 
 def test_one_tasks_broken_reward_stops_the_run_once_enough_of_its_groups_have_failed():
-    steps = [step(group("correct wrong", "a"), group("error error", "b"), metrics=UPDATED, has_advantage=True)] * 12
-    assert stop_of(steps, "schedule.prompts_per_step=16") == (8, "no_verdicts")
+    groups = [group("correct wrong", "a")] * 56 + [group("error error", "b")] * 8
+    assert stop_of([step(*groups, metrics=UPDATED, has_advantage=True)] * 12) == (10, "no_verdicts")
+
+
+@pytest.mark.parametrize(("statuses", "stop"), [("wrong", (411, "no_updates")), ("error", (73, "no_verdicts"))])
+def test_a_small_batch_needs_as_many_groups_as_a_large_one(statuses, stop):
+    assert stop_of([(Rollout([group(statuses)]), SKIPPED, False)] * 500, "schedule.prompts_per_step=1") == stop
+
+
+def test_without_shuffling_every_prompt_gets_its_turn():
+    for statuses, finding in (("wrong", "no_updates"), ("error", "no_verdicts")):
+        epoch = [step(group(statuses, name=f"row {number}")) for number in range(20)]
+        assert stop_of(epoch * 2, "data.shuffle=false") == (21, finding)
+
+
+@pytest.mark.parametrize("batch", [1, 4, 32, 512])
+@pytest.mark.parametrize(
+    ("share", "finding"), [(SHARE_WITH_ADVANTAGE, "no_updates"), (SHARE_WITH_VERDICT, "no_verdicts")]
+)
+def test_the_least_healthy_run_is_stopped_less_than_once_in_a_thousand_however_long_it_is(batch, share, finding):
+    """Adds up, over the steps at which a streak can begin, the chance of the shortest one that the rules stop."""
+    settings = ["recipe=grpo", f"schedule.prompts_per_step={batch}", "schedule.minibatch_prompts=1"]
+    config = load_config("quickstart", settings)
+
+    def is_stopped(before, steps):
+        streak = {"idle_steps": steps} if finding == "no_updates" else {"failing": {"": [steps, steps * batch, ""]}}
+        try:
+            StopRules(config, {"steps": before + steps} | streak).check()
+        except HarmfulFinding:
+            return True
+        return False
+
+    risk = 0
+    starts = sorted({0, *(int(1.05**power) for power in range(430))})  # up to a billion steps
+    for before, following in pairwise(starts):  # a later streak is no shorter
+        steps = bisect_left(range(10_000), True, key=partial(is_stopped, before))
+        risk += (following - before) * (1 - share) ** (steps * batch)
+    assert risk < 1e-3
 
 
 def test_a_resumed_run_gets_a_step_to_show_its_fix_and_an_accepted_finding_is_reported_once():
@@ -88,7 +126,7 @@ def test_a_resumed_run_gets_a_step_to_show_its_fix_and_an_accepted_finding_is_re
     rules.count(10, *LEARNS)
     rules.check()
     config = load_config("quickstart", ["run.accept=[no_updates]"])
-    rules = StopRules(config, {"idle_steps": 10})
+    rules = StopRules(config, {"idle_steps": 1000})
     with accepting(config.run.accept):
         assert len(findings_of(lambda: [rules.check(), rules.count(10, *WRONG), rules.check()])) == 1
 
