@@ -13,7 +13,7 @@ import socket
 from collections.abc import Callable
 from importlib import metadata
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from packaging.requirements import Requirement
 from rich.table import Table
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 FEWEST_FILES = 4096  # open files that ranks and engines should be allowed
 SHARED_GIB = 1.0  # size of /dev/shm, used by NCCL and by engines on several GPUs
-FREE_GIB = 1.0  # disk space for a run whose config isn't given
+DEFAULT_NEEDS = {"checkpoints": 1.0}  # GiB of disk space for a run whose config isn't given
 PORT = 29500  # where ranks on several nodes meet, unless MASTER_PORT is set
 STYLES = {"ok": "green", "warning": "yellow", "fails": "bold red"}
 
@@ -48,28 +48,70 @@ def doctor(name: str | None, overrides: list[str], as_json: bool, validated: int
 
     `validated`: how many tasks of each source to validate; None: a sample.
     """
-    findings = {part: finding_of(check) for part, check in MACHINE.items()}
-    folder, needed, torch_works = Path("runs"), {"checkpoints": FREE_GIB}, findings["torch"].severity == "ok"
+    checks = {part: check for part, check in MACHINE.items() if not (name and part == "code sandbox")}
+    of_machine = {part: finding_of(check) for part, check in checks.items()}
+    torch_works = of_machine["torch"].severity == "ok"
     if torch_works:
-        findings |= parts()
-    if torch_works and name:
-        from megarl.config import load_config
-        from megarl.run.models import with_models
-
-        try:
-            config = load_config(name, overrides)
-            folder = Path(config.run.dir)
-            named, config = config, with_models(config, resume=True, weights=False)
-            findings |= check_config(config, weights=named == config or _is_local_adapter(config), validated=validated)
-            needed = needed_gib(config)
-        except UserError as error:
-            findings["config"] = Finding(str(error), "fails")
-    findings["disk"] = disk(folder, needed)
+        of_machine |= parts()
+    run = _check_named(name, overrides, validated) if torch_works and name else Checked({}, None, DEFAULT_NEEDS)
+    of_machine["disk"] = disk(Path(run.config.run.dir if run.config else "runs"), run.needed)
+    if run.config:
+        of_machine = {part: finding for part, finding in of_machine.items() if _concerns(run.config, part, finding)}
+    findings = run.findings | of_machine
     if as_json:
         print(json.dumps([_row(part, finding) for part, finding in findings.items()], indent=2))
     else:
-        PlainConsole().print(_table(findings))
+        _show(run.findings, of_machine)
     return all(finding.severity != "fails" for finding in findings.values())
+
+
+class Checked(NamedTuple):
+    """What has been found about a config."""
+
+    findings: dict[str, Finding]
+    config: Config | None  # None if it can't be loaded
+    needed: dict[str, float]  # GiB of disk space, by use
+
+
+def _check_named(name: str, overrides: list[str], validated: int | None) -> Checked:
+    from megarl.config import load_config
+    from megarl.run.models import with_models
+
+    named = None
+    try:
+        named = load_config(name, overrides)
+        config = with_models(named, resume=True, weights=False)
+        findings = check_config(config, weights=named == config or _is_local_adapter(config), validated=validated)
+        return Checked(findings, config, needed_gib(config))
+    except UserError as error:
+        return Checked({"config": Finding(str(error), "fails")}, named, DEFAULT_NEEDS)
+
+
+def _concerns(config: Config, part: str, finding: Finding) -> bool:
+    """Return whether a finding about the machine matters to a run. Some warnings are only for larger ones."""
+    from megarl.runtime.machine import usable_gpus
+
+    ranks = config.learner.world_size or 1
+    has_nodes = (
+        config.rollout.placement == "ray" or config.rollout.nodes_per_engine > 1 or ranks > max(usable_gpus(), 8)
+    )
+    needs = {"network": has_nodes, "between nodes": has_nodes, "/dev/shm": usable_gpus() > 1}
+    return finding.verdict != "warning" or needs.get(part, True)
+
+
+def _show(of_config: dict[str, Finding], of_machine: dict[str, Finding]) -> None:
+    """Print the verdict, and then the findings. With a config, those about the machine only if something is amiss."""
+    console = PlainConsole()
+    faults = [part for part, finding in of_machine.items() if finding.verdict == "fails"]
+    if of_config:
+        of_machine = {part: finding for part, finding in of_machine.items() if finding.verdict != "ok"}
+    if of_config and of_config["config"].verdict == "fails":
+        console.print(Text("megarl train would be refused", style=STYLES["fails"]))
+    elif faults:
+        console.print(Text(f"this machine isn't ready: see {', '.join(faults)}", style=STYLES["fails"]))
+    elif not of_config:
+        console.print(Text("this machine is ready", style=STYLES["ok"]))
+    console.print(_table(of_config | of_machine))
 
 
 def versions() -> Finding:
@@ -196,19 +238,15 @@ def check_config(config: Config, weights: bool = True, validated: int | None = N
 
     resume = held_by(Path(config.run.dir)) == "train"
     with collecting() as found:
-        checked = check_run(config, "train", resume=resume, weights=weights)
+        try:
+            checked = check_run(config, "train", resume=resume, weights=weights)
+        except UserError as error:
+            raise UserError("\n".join([str(error), *map(str, found)])) from None
     previews = checked.data.previews
     keys = " ".join(sorted({finding.key for finding in found} - {""}))
-    worst = max(
-        (finding.severity for finding in found if isinstance(finding.severity, Severity)),
-        key=[*Severity].index,
-        default=ADVICE,
-    )
-    verdict = (
-        Finding("\n".join(map(str, found)), worst, key=keys)
-        if found
-        else Finding("megarl train --resume would continue" if resume else "megarl train would start")
-    )
+    warnings = [finding.severity for finding in found if isinstance(finding.severity, Severity)]
+    lines = ["megarl train --resume would continue" if resume else "megarl train would start", *map(str, found)]
+    verdict = Finding("\n".join(lines), max(warnings, key=[*Severity].index) if warnings else "ok", key=keys)
     prompts = {
         f"prompt {number}": Finding(f"{title}\n{text}") for number, (title, text) in enumerate(previews.items(), 1)
     }

@@ -10,9 +10,9 @@ from megarl.config import Config
 from megarl.data.sft.stored_responses import DataRows
 from megarl.data.tasks import load_tasks
 from megarl.loop.preflight.rewards import check_reward
-from megarl.loop.preflight.services import check_secrets
 from megarl.monitoring.eval_results import Summary
 from megarl.rollout.regrading import Regrader
+from megarl.run.early_checks import check_secrets
 from megarl.run.privacy import config_record, keep_private
 from megarl.run.resume import recorded_config
 from megarl.runtime.libraries.versions import recorded_versions

@@ -1,6 +1,8 @@
 """The table of commands: for each its help, its arguments and the function that runs it."""
 
 import argparse
+import os
+import shlex
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -47,11 +49,22 @@ def _on_ranks(options: argparse.Namespace) -> None:
 
         if fetch_run(config, options.resume):
             config = _config(options)
+    options.is_refused = _check_early(options, config)
     load_libraries(options.command, "checking the model and the data", is_run=True)
     with importing():
         from megarl.commands.ranks import run_on_ranks
 
     run_on_ranks(options, config)
+
+
+def _check_early(options: argparse.Namespace, config: Config) -> bool:
+    """Run the checks that need no library, unless this is a launcher's rank. Return whether the run will be refused."""
+    if "RANK" in os.environ:
+        return False
+    from megarl.run.early_checks import check_early
+
+    needs_new_folder = options.command in ("train", "sft") and not options.resume
+    return check_early(config, "train" if options.command == "rehearse" else options.command, needs_new_folder)
 
 
 def _replay(options: argparse.Namespace) -> None:
@@ -70,6 +83,7 @@ def _eval(options: argparse.Namespace) -> None:
         raise UserError("--step and --kind choose among stored responses; name their folder in --responses")
     options.config, options.overrides = evaluation_of(options.config, options.overrides)
     config = _config(options)
+    _check_early(options, config)
     load_libraries("eval", "checking the model and the data", is_run=True)
     with importing():
         from megarl.commands.prefork import prefork
@@ -136,10 +150,10 @@ def _init(options: argparse.Namespace) -> None:
                 "--out, --subset and --gpus are for megarl init MODEL DATA; they don't apply to built-in configs"
             )
         if path(options.name).is_dir():
-            raise UserError(f"megarl init {options.name} DATA: the problems to train it on are missing")
+            raise UserError(f"megarl init {shlex.quote(options.name)} DATA: the problems to train it on are missing")
         copy = copy_config(options.name)
         command = next((command for command in ("study", "eval", "sft") if command in options.name), "train")
-        print(f"wrote {copy}; edit it, then run megarl {command} {copy}")
+        print(f"wrote {copy}; edit it, then run megarl {command} {shlex.quote(str(copy))}")
         return
     load_libraries("init", "reading the model and the data")
     from megarl.commands.init import write_config

@@ -9,6 +9,8 @@ from megarl.config.tasks import about
 from megarl.config.vllm_arguments import OF_PIXELS
 from megarl.recipes.recipe import Recipe
 from megarl.recipes.validation import mismatch_correction
+from megarl.runtime.messages.harmful import Harmful
+from megarl.runtime.messages.terminal import accept_override
 
 
 def contradictions(config: Sections) -> Iterator[str]:
@@ -33,14 +35,8 @@ def contradictions(config: Sections) -> Iterator[str]:
             + ", or recipe.kl_in=loss"
             * bool(recipe.reward_coef)  # without rewards, that would leave nothing to learn
         )
-    masks = "rollout.sampling_mask=true" + f" and rollout.top_k={USUAL_TOP_K}" * (not config.rollout.top_k)
-    if truncated and recipe.off_policy_fields and not config.rollout.allow_truncated_sampling:
-        yield (
-            f"rollout.top_p={config.rollout.top_p:g}, rollout.top_k={config.rollout.top_k}: the sampler renormalises "
-            f"and the trainer does not, so the ratios of recipe {recipe.name} would be biased "
-            f"({', '.join(recipe.off_policy_fields)}); set {masks}, or use top_p=1 and top_k=0, or set "
-            "rollout.allow_truncated_sampling=true"
-        )
+    if Harmful.TRUNCATED_SAMPLING not in config.run.accept and (bias := biased_ratios(config)):
+        yield f"{bias}, or accept this with {accept_override([*config.run.accept, Harmful.TRUNCATED_SAMPLING])}"
     limit, cache = config.rollout.max_response_tokens, recipe.overlong_cache_tokens
     if recipe.overlong == "soft" and cache is not None and cache > max(limit, *config.response_limits.values()):
         yield (f"recipe.overlong_cache_tokens={cache} is more than rollout.max_response_tokens={limit}; use less")
@@ -331,3 +327,16 @@ def _images(config: Sections) -> Iterator[str]:
         )
     for name in {config.data.image_key or "image", config.data.image_key or "images"} & set(config.data.columns):
         yield f"data.columns has {name}, but rewards and environments get a row's images as `images`; remove it"
+
+
+def biased_ratios(config: Sections) -> str | None:
+    """Return why truncated sampling biases the recipe's ratios, unless the config allows that."""
+    rollout, recipe = config.rollout, config.recipe
+    if not rollout.truncates_without_mask or not recipe.off_policy_fields or rollout.allow_truncated_sampling:
+        return None
+    masks = "rollout.sampling_mask=true" + ("" if rollout.top_k else f" and rollout.top_k={USUAL_TOP_K}")
+    return (
+        f"rollout.top_p={rollout.top_p:g}, rollout.top_k={rollout.top_k}: the sampler renormalises and the trainer "
+        f"does not, so the ratios of recipe {recipe.name} would be biased ({', '.join(recipe.off_policy_fields)}); "
+        f"set {masks}, or use top_p=1 and top_k=0, or set rollout.allow_truncated_sampling=true"
+    )

@@ -7,7 +7,8 @@ from pydantic import Field, JsonValue, field_validator, model_validator
 
 from megarl.config.section import Changeable, Controlled, PathText, Runtime, Section
 from megarl.config.teacher import KEY_VARIABLE, check_server
-from megarl.plugins.loader import FUNCTION, gives_scores, terms
+from megarl.config.yaml12 import SWITCH_WORDS
+from megarl.plugins.loader import ENVIRONMENT, FUNCTION, gives_scores, terms
 from megarl.rewards import REWARDS as REGISTRY
 from megarl.types import UserError
 from megarl.workers.services.policy import WAIT_MINUTES
@@ -43,6 +44,18 @@ class JudgeConfig(Section):
     probabilities: bool = Field(
         False, description="classify: pass a model's only output through the server's sigmoid; false: the raw score"
     )
+
+    @field_validator("request")
+    @classmethod
+    def _thinking_is_a_boolean(cls, request: dict[str, JsonValue]) -> dict[str, JsonValue]:
+        variables = request.get("chat_template_kwargs")
+        value = variables.get("enable_thinking") if isinstance(variables, dict) else None
+        if isinstance(value, str) and SWITCH_WORDS.get(value.casefold()) is False:
+            raise UserError(
+                f"reward.judge.request.chat_template_kwargs.enable_thinking={value!r} is a text, which leaves the "
+                "judge's thinking on; write false, without quotes"
+            )
+        return request
 
     @property
     def is_unbounded(self) -> bool:
@@ -95,7 +108,7 @@ class RewardConfig(Section):
     correct_at: Controlled[float | None] = Field(
         1.0,
         description="score from which a response counts as correct in filters and pass rates; null: scores only, "
-        "which is the default for a reward model's raw scores",
+        "which is the default for a reward model's raw scores and for a sum without a largest term",
     )
     correct_term: Controlled[str | None] = Field(
         None,
@@ -164,6 +177,39 @@ class RewardConfig(Section):
         is_on_its_scale = weights[largest] == 1 and (self.correct_at < 1 or weights[second] < 0)
         return largest if self.correct_at == 1 or is_on_its_scale else None
 
+    @property
+    def is_bounded(self) -> bool:
+        """Whether every term gives 0 to 1."""
+        is_of_user = ":" in self.name or ENVIRONMENT in terms(self.name)
+        return not is_of_user and not (self.judge and self.judge.is_unbounded)
+
+    @property
+    def is_tied(self) -> bool:
+        """Whether no response counts as correct only because no term of the sum is the largest."""
+        is_raw = bool(self.judge and self.judge.is_unbounded)
+        return self.correct_at is None and "correct_at" not in self.model_fields_set and not is_raw
+
+    @property
+    def ambiguity(self) -> str | None:
+        """Why it isn't clear which responses a sum counts as correct."""
+        weights = terms(self.name)
+        if self.deciding_term or self.correct_at is None or [*weights.values()] == [1]:
+            return None
+        main = max(weights, key=weights.__getitem__)
+        most = sum(weight for weight in weights.values() if weight > 0)
+        name, at = f"reward.name={self.name}", f"reward.correct_at={self.correct_at:g}"
+        fix = f"name the term that decides, as in reward.correct_term={main}"
+        if not self.is_bounded:
+            words = f"{name}: a response counts as correct if the whole sum reaches {at}"
+            return f"{words}; {fix}, or confirm it with reward.correct_term=sum" if len(weights) > 1 else None
+        if self.correct_at > 1:  # which no term reaches alone
+            fix += " reward.correct_at=1"
+        if round(most, 9) < self.correct_at:
+            return f"{name} gives {most:g} at most, so that nothing would be correct with {at}; {fix}"
+        if round(most - weights[main], 9) >= self.correct_at:
+            return f"{name}: a response is correct from {at} on, even without the largest term; {fix}"
+        return None
+
     @field_validator("name")
     @classmethod
     def _reward_exists(cls, name: str) -> str:
@@ -173,9 +219,10 @@ class RewardConfig(Section):
         return name
 
     @model_validator(mode="after")
-    def _raw_scores_have_no_default_threshold(self) -> RewardConfig:
+    def _raw_scores_and_ties_have_no_default_threshold(self) -> RewardConfig:
         is_unset = "correct_at" not in self.model_fields_set and not self.correct_term
-        if is_unset and self.judge and self.judge.is_unbounded and self.deciding_term in (None, "judge"):
+        is_raw = self.judge and self.judge.is_unbounded and self.deciding_term in (None, "judge")
+        if is_unset and (is_raw or len(terms(self.name)) > 1 and self.ambiguity):
             vars(self)["correct_at"] = None  # the section is frozen
         return self
 

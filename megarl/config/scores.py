@@ -21,7 +21,11 @@ def score_contradictions(config: Sections, is_trained: bool = True) -> Iterator[
     has_scores = gives_scores(reward.name) or environment.may_score or reward.code.partial_credit
     if reward.correct_at not in (1, None) and not has_scores:
         yield f"reward.correct_at is for a function or an environment of yours, not for {reward.name}; remove it"
-    if reward.correct_at is None and needs:
+    if reward.is_tied and (needs or is_trained and recipe.teacher_prompt == "sdpo"):
+        uses = ", ".join(needs) or "teacher_prompt=sdpo"
+        doubt = reward.model_copy(update={"correct_at": 1.0}).ambiguity
+        yield f"recipe {recipe.name} counts correct responses ({uses}), and {doubt}"
+    elif reward.correct_at is None and needs:
         fields, other = [need.partition("=")[0] for need in needs], "recipe=grpo"
         if all(field in _BY_SCORES for field in fields):
             other = " ".join(f"recipe.{field}={_BY_SCORES[field]}" for field in fields)
@@ -29,7 +33,7 @@ def score_contradictions(config: Sections, is_trained: bool = True) -> Iterator[
             f"reward.correct_at=null makes no response correct, but recipe {recipe.name} counts correct responses "
             f"({', '.join(needs)}); set a threshold, or {other}"
         )
-    if needs and _is_bounded(reward) and (doubt := ambiguity(reward)):
+    if needs and reward.is_bounded and (doubt := reward.ambiguity):
         yield doubt
 
 
@@ -49,12 +53,6 @@ def ignored_reward(config: Sections) -> str | None:
     )
 
 
-def _is_bounded(reward: RewardConfig) -> bool:
-    """Whether every term gives 0 to 1."""
-    is_of_user = ":" in reward.name or ENVIRONMENT in terms(reward.name)
-    return not is_of_user and not (reward.judge and reward.judge.is_unbounded)
-
-
 def raw_threshold(reward: RewardConfig) -> str | None:
     """Return what counts as correct, if a reward model's raw score may decide it."""
     decides = reward.correct_at is not None and reward.deciding_term in (None, "sum", "judge")
@@ -66,25 +64,13 @@ def raw_threshold(reward: RewardConfig) -> str | None:
     )
 
 
-def ambiguity(reward: RewardConfig) -> str | None:
-    """Return why it isn't clear which responses a sum counts as correct."""
-    weights = terms(reward.name)
-    if reward.deciding_term or reward.correct_at is None or [*weights.values()] == [1]:
-        return None
-    main = max(weights, key=weights.__getitem__)
-    most = sum(weight for weight in weights.values() if weight > 0)
-    name, at = f"reward.name={reward.name}", f"reward.correct_at={reward.correct_at:g}"
-    fix = f"name the term that decides, as in reward.correct_term={main}"
-    if not _is_bounded(reward):
-        words = f"{name}: a response counts as correct if the whole sum reaches {at}"
-        return f"{words}; {fix}, or confirm it with reward.correct_term=sum" if len(weights) > 1 else None
-    if reward.correct_at > 1:  # which no term reaches alone
-        fix += " reward.correct_at=1"
-    if round(most, 9) < reward.correct_at:
-        return f"{name} gives {most:g} at most, so that nothing would be correct with {at}; {fix}"
-    if round(most - weights[main], 9) >= reward.correct_at:
-        return f"{name}: a response is correct from {at} on, even without the largest term; {fix}"
-    return None
+def without_deciding_term(reward: RewardConfig) -> str:
+    return f"reward.name={reward.name} has no largest term, so no response counts as correct"
+
+
+def deciding_fix(reward: RewardConfig) -> str:
+    first = max(weights := terms(reward.name), key=weights.__getitem__)
+    return f"name the term that decides, as in reward.correct_term={first}, or the whole with reward.correct_term=sum"
 
 
 def penalty_decides(reward: RewardConfig) -> str | None:
@@ -95,7 +81,7 @@ def penalty_decides(reward: RewardConfig) -> str | None:
         return None
     if round(weights[main] + penalties, 9) >= reward.correct_at:
         return None
-    threshold = " reward.correct_at=1" if reward.correct_at > 1 and _is_bounded(reward) else ""
+    threshold = " reward.correct_at=1" if reward.correct_at > 1 and reward.is_bounded else ""
     return (
         f"reward.name={reward.name}: a penalty makes a right answer count as wrong, because its score falls below "
         f"reward.correct_at={reward.correct_at:g}; set reward.correct_term={main}{threshold}, or confirm it with "

@@ -84,6 +84,8 @@ def sections_of(name: str, task: TaskConfig, top: Any) -> dict[str, Any]:
         if key == "reward" and own.get("name", inherited.name) != inherited.name:
             unused = [field for field, term in OF_TERMS.items() if term not in _terms(own["name"])]
             values = {field: value for field, value in values.items() if field not in (*OF_ONE_REWARD, *unused)}
+        if key == "reward" and own.get("correct_term") and inherited.correct_at is None:  # the term needs a threshold
+            values.pop("correct_at", None)
         for field, value in own.items():
             is_nested = key == "reward" and isinstance(value, dict) and isinstance(values.get(field), dict)
             values[field] = values[field] | value if is_nested else value

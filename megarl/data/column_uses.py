@@ -19,13 +19,12 @@ _PLACEHOLDER = re.compile(r"\{(?:row\.)?([^{}.:]+)")
 
 
 def columns_with_a_use(config: Config) -> frozenset[str]:
-    """Return the folded names of the columns that data.columns, the teacher, the judge or the user's code names."""
+    """Return the folded names of the columns that the teacher, the judge or the user's code names."""
     judge = config.reward.judge
     templates = f"{config.recipe.teacher_prompt or ''} {judge.prompt if judge else ''}"
     functions = [*terms(config.reward.name), *(name for _, name in config.environment.functions)]
     functions += [name for _, name in config.training_functions]
-    named = {*_PLACEHOLDER.findall(templates), *(column.partition(".")[0] for column in config.data.columns)}
-    return frozenset(map(folded, named | names_in_code(functions)))
+    return frozenset(map(folded, {*_PLACEHOLDER.findall(templates), *names_in_code(functions)}))
 
 
 def names_in_code(functions: Iterable[str]) -> set[str]:

@@ -19,7 +19,7 @@ from urllib.parse import unquote, urlparse
 
 from megarl.config import DataConfig
 from megarl.data.benchmarks import list_in
-from megarl.data.columns import Row, TextRow, folded, has, listed, value_of
+from megarl.data.columns import Row, TextRow, folded, has, listed, opened, value_of
 from megarl.data.problems import Problem
 from megarl.data.readers.limits import MAX_SIZE
 from megarl.plugins.images import BASE64_STARTS, HOLDERS, ORIENTATION, BadImage, is_image, is_part, unwrapped
@@ -252,6 +252,7 @@ def _marked(message: Any) -> Any:
 
 def with_value(holder: Any, column: str, value: Any) -> Any:
     """Return a copy of a row, of its own type, with another value where `value_of` finds the column."""
+    holder = opened(holder)
     first, _, rest = (column, "", "") if isinstance(holder, dict) and column in holder else column.partition(".")
     key: Any = int(first) if isinstance(holder, list) else first
     if isinstance(holder, dict) and key not in holder:

@@ -13,7 +13,7 @@ from megarl.types import UserError
 
 COLUMN = re.compile(r"\{row\.([^{}]+)\}")
 LETTERED = ":lettered"  # {row.COLUMN:lettered} writes a column of options as A., B. and so on
-_LITERAL = re.compile(r"(?<!\\boxed)\{([^{}]+)\}")
+_LITERAL = re.compile(r"(?:\\[A-Za-z]+|[_^])(?:\{[^{}]*\})+|\{([^{}]+)\}")  # LaTeX's arguments are none
 ANY = re.compile(rf"\{{problem\}}|{COLUMN.pattern}")
 
 
@@ -24,6 +24,11 @@ def filled(template: str, fields: Mapping[str, str], problem: str = "{problem}")
 
 def templates_of(data: DataConfig) -> dict[str, str]:
     return {"data.prompt_template": data.prompt_template, "data.system_prompt": data.system_prompt or ""}
+
+
+def whole_template(data: DataConfig) -> str:
+    """Return data.prompt_template if it builds the prompt from columns alone, without {problem}."""
+    return "" if "{problem}" in data.prompt_template else data.prompt_template
 
 
 def named_columns(data: DataConfig) -> dict[str, str]:
@@ -56,7 +61,8 @@ def check_literal_columns(data: DataConfig, row: Row, answer_key: str) -> None:
     for key, template in templates_of(data).items():
         for name in dict.fromkeys(_LITERAL.findall(template)):
             if (
-                name in row
+                name
+                and name in row
                 and name not in ("answer", answer_key)
                 and (key, name) != ("data.prompt_template", "problem")
             ):

@@ -8,10 +8,12 @@ from megarl.config import Config
 from megarl.config.evaluation_sets import GYM, set_name
 from megarl.config.tasks import naming
 from megarl.data.checks.held_out import HeldOutProblems, evaluation_questions
+from megarl.data.column_uses import columns_with_a_use
 from megarl.data.generators.gym import check_held_out
 from megarl.data.loading import LoadedData, Loader, Split, Splits, load_splits
 from megarl.data.origins import Origins
 from megarl.data.problems import Problem, Problems, Unusable
+from megarl.data.source_reader import RowSettings
 from megarl.plugins.gym import EXECUTING
 from megarl.plugins.loader import terms
 from megarl.runtime.messages.log import ADVICE
@@ -65,6 +67,7 @@ def _load(config: Config, command: str, begun: Origins | None) -> LoadedData:
             environment=config.environment,
             begun=begun,
             reward=config.reward,
+            used_columns=columns_with_a_use(config),
         )
     if command == "sft":
         raise UserError("tasks are for megarl train and eval; for sft, mix the sources in data.train")
@@ -108,7 +111,10 @@ def _problems(
         own = [*task.data.train_shares] if split == "train" else [one.name for one in task.data.eval_sets]
         if not own or split == "train" and not config.tasks[name].weight:
             continue
-        loader = Loader(task.data, split, task.reads_rows, task.environment, begun, task.reward)
+        used = columns_with_a_use(task)
+        loader = Loader(
+            RowSettings(task.data, task.reads_rows, task.environment, task.reward, False, used), split, begun
+        )
         with naming(name):
             for problem in loader.problems():
                 source = _source(name, problem.source, len(own))

@@ -19,9 +19,10 @@ from megarl.rewards.math.ranges import range_of
 from megarl.rewards.math.reference import fits_no_box
 from megarl.rewards.math.stored import structure_of
 from megarl.rewards.pool import RewardPool
+from megarl.runtime.chance import FALSE_ALARM, shows_more_than
 from megarl.runtime.messages.harmful import Harmful
 from megarl.runtime.messages.terminal import harmful
-from megarl.types import RewardStatus, UserError
+from megarl.types import RewardStatus
 
 if TYPE_CHECKING:
     from megarl.data.problems import Problem
@@ -35,6 +36,7 @@ MOST_NUMBERS = 4  # of a countdown problem that is searched for a solution
 _NUMBER = re.compile(r"-?[0-9]{1,30}(?:\.[0-9]{1,30})?")
 _SENTENCE = re.compile(r"(?:(?<![\\A-Za-z])[A-Za-z]{2,}\b[^A-Za-z]+){6}")
 _FORMULA = re.compile(r"[\\^]|\(.*,(?![0-9]{3}[,.)])")  # LaTeX, or a tuple
+_THOUSANDS = re.compile(r"-?[1-9][0-9]{0,2},[0-9]{3}")
 _DECIMAL_COMMA = re.compile(r"^\D*[0-9]+(?:(?:\.[0-9]{3})+,[0-9]+|(?:\.[0-9]{3}){2,}|,[0-9]{2}|,[05])\D*$")
 
 
@@ -43,7 +45,7 @@ class _VerbatimOnly(str):
 
 
 def report_unmatchable(reward: str, split: str, problems: Iterable[Problem]) -> list[str]:
-    """Return one warning per source with a few such references. More are harmful; most raise UserError."""
+    """Return one warning per source with a few such references. More are harmful."""
     counts: dict[str, Counter[str]] = defaultdict(Counter)  # source -> reference -> its number of rows
     sources: dict[str, dict[str, str]] = defaultdict(dict)  # source -> reference -> its first row
     for problem in problems:
@@ -58,40 +60,58 @@ def report_unmatchable(reward: str, split: str, problems: Iterable[Problem]) -> 
                 _check_decimal_commas(split, rows)
             if reward != "countdown":
                 warnings += _ambiguous_cells(reward, split, rows, others, counts[source])
-            size = min(len(others), max(CHECKED[reward] // len(sources), 20))
-            sample = [others[place] for place in sorted(random.Random(0).sample(range(len(others)), size))]
-            found = {reference: why for reference in sample if (why := _REASONS[reward](reference, pool))}
+            sample = _Sample(counts[source], others, max(CHECKED[reward] // len(sources), 20))
+            found = {reference: why for reference in sample.rows if (why := _REASONS[reward](reference, pool))}
             never = [reference for reference, why in found.items() if not isinstance(why, _VerbatimOnly)]
             if not found:
                 continue
             first = (never or list(found))[0]
-            checked = f"{len(rows)} distinct" if size == len(others) else f"{size} sampled"
+            checked = f"{len(rows)} distinct" if sample.is_whole else f"{len(sample.rows)} sampled"
             message = (
                 f"{rows[first]} (data.{split}): reward.name={reward} can't match the ground truth {first[:60]!r} "
                 f"({found[first]}), nor {len(found) - 1} more of {checked} ground truths of its source; correct "
                 "these rows, or extract their answers with data.answer_pattern"
             )
-            if len(never) / size * len(others) > len(rows) / 2:
-                raise UserError(message)
-            unmatched_rows = sum(counts[source][reference] for reference in never) / size * len(others)
-            if unmatched_rows > max(FEW_ROWS * counts[source].total(), 1):
+            if sample.shows_many(never, FALSE_ALARM / len(sources)):
                 harmful(Harmful.UNMATCHABLE_ANSWERS, message, f"data.{split}")
             else:
                 warnings.append(message)
     return warnings
 
 
+class _Sample:
+    """All of a source's `references` if they are at most `size`; else those of so many random rows."""
+
+    def __init__(self, counts: Counter[str], references: list[str], size: int) -> None:
+        self.is_whole = len(references) <= size
+        self.rows = Counter({reference: counts[reference] for reference in references})  # of each sampled reference
+        self._few = max(FEW_ROWS * counts.total(), 1)
+        self._population = self.rows.total()
+        if not self.is_whole:
+            drawn = random.Random(0).sample(range(len(references)), size, counts=[*self.rows.values()])
+            self.rows = Counter(references[place] for place in sorted(drawn))
+
+    def shows_many(self, references: list[str], chance: float) -> bool:
+        """Return whether more than a few of the source's rows are like these references, but for this chance."""
+        count = sum(self.rows[reference] for reference in references)
+        if self.is_whole:
+            return count > self._few
+        return shows_more_than(self._few / self._population, count, self.rows.total(), chance)
+
+
 def _check_decimal_commas(split: str, rows: dict[str, str]) -> None:
     """Report a source that seems to have decimal commas, of which some are read as lists."""
     commas = [reference for reference in rows if "," in reference]
     lists = [reference for reference in commas if _ASCENDING_DIGITS.fullmatch(reference)]
-    if not 0 < len(lists) < len(commas) or not all(re.fullmatch(r"-?\d+,\d+", reference) for reference in commas):
+    decimals = [reference for reference in {*commas} - {*lists} if not _THOUSANDS.fullmatch(reference)]
+    if not lists or not decimals or not all(re.fullmatch(r"-?\d+,\d+", reference) for reference in commas):
         return
     first = lists[0]
     harmful(
         Harmful.AMBIGUOUS_ANSWERS,
         f"{rows[first]} (data.{split}): reward.name=math reads {first} as a list, and {len(lists) - 1} more like it, "
-        f"although other answers have a decimal comma; write {first.replace(',', '.')}",
+        f"although other answers have a decimal comma; write {first.replace(',', '.')}, or {first.replace(',', ', ')} "
+        "for a list",
         f"data.{split}",
     )
 

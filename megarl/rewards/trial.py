@@ -15,14 +15,27 @@ from megarl.rewards.code.rows import is_program, left_out, solutions_of
 from megarl.rewards.code.signatures import imports_of
 from megarl.rewards.pool import Group, RewardPool, Verdict
 from megarl.rewards.scoring import Completion, TrainerState, columns_of
+from megarl.runtime.messages.harmful import Harmful
 from megarl.runtime.messages.log import ADVICE
-from megarl.runtime.messages.terminal import warn
-from megarl.types import Prompt, UserError
+from megarl.runtime.messages.terminal import harmful, warn
+from megarl.types import Prompt, RewardStatus, UserError
 
 if TYPE_CHECKING:
     from megarl.data.problems import Problem
 
 CHECKER = "generated_checker"  # the column of a program that accepts several right outputs
+FORMS = (  # of a response, as rewards commonly ask for them
+    "ANSWER",
+    "<think>\nSo.\n</think>\n<answer>ANSWER</answer>",
+    "<think>\nSo.\n</think>\nThe answer is \\boxed{ANSWER}.\n#### ANSWER\nAnswer: ANSWER",
+    "```python\nANSWER\n```",
+)
+_RAISED = re.compile(r"\b[A-Z]\w*(?:Error|Exception|Iteration)\b")  # otherwise the worker has died
+_OF_THE_CODE = re.compile(
+    r"\b(?:Name|Import|ModuleNotFound|NotImplemented|FileNotFound|Permission)Error\b"
+    r"|TypeError[^:]*: (?:the function (?!returned None)|.*set reward\.as_messages|.*\(\) (?:missing|takes|got an))"
+)
+_MISSING_KEY = re.compile(r"KeyError[^:]*: '(.*)'")
 MOST_KINDS = 16
 MOST_SOLUTIONS = 3  # of one row that are tried: sets with many have some for an older Python
 
@@ -39,17 +52,41 @@ def first_of_each_kind(problems: Iterable[Problem]) -> list[Prompt]:
 
 
 def try_reward(pool: RewardPool, name: str, where: str, prompt: Prompt, size: int, steps: int) -> None:
-    """Raise UserError if the reward gives no verdict on the problem's own answer, or on 1 where it has none.
+    """Report a reward that gives no verdict on the problem's own answer, or on 1 where it has none, in any usual form.
 
-    The group is filled with longer copies, for functions that compare responses. Its token ids are placeholders.
+    That is harmful only if no response can be the cause, since a function may raise on a malformed one.
     """
-    group, answer = Group(prompt, size, TrainerState(max_steps=steps)), prompt.answer or "1"
-    completions = [Completion(answer + " " * i, token_ids=np.arange(8 + i, dtype=np.int32)) for i in range(size)]
+    answer, reasons = prompt.answer or "1", []
+    for form in FORMS:
+        verdict = _verdict_on(pool, form.replace("ANSWER", answer), prompt, size, steps)
+        if not verdict.status.failed:
+            return
+        reasons.append(verdict.reason)
+        if verdict.status is RewardStatus.TIMEOUT or _is_regardless_of_response(verdict.reason, name, prompt):
+            break
+    response = "its own answer" if prompt.answer else "the response 1"
+    words = f"reward.name={name} fails on {prompt.id} ({where}) and {response}: {reasons[-1]}"
+    if len(reasons) < len(FORMS):
+        harmful(Harmful.FAILING_REWARD, f"{words}; make the reward handle such rows, or remove them", "reward.name")
+    else:
+        warn(ADVICE, f"{words}; unless that is for the response's format, the run will get no verdicts", "reward.name")
+
+
+def _verdict_on(pool: RewardPool, text: str, prompt: Prompt, size: int, steps: int) -> Verdict:
+    """The group is filled with longer copies, for functions that compare responses. Its token ids are placeholders."""
+    group = Group(prompt, size, TrainerState(max_steps=steps))
+    completions = [Completion(text + " " * i, token_ids=np.arange(8 + i, dtype=np.int32)) for i in range(size)]
     futures = [pool.submit(group, i, completion) for i, completion in enumerate(completions)]
     verdict, *_ = [future.result() for future in futures]
-    if verdict.status.failed:
-        response = "its own answer" if prompt.answer else "the response 1"
-        raise UserError(f"reward.name={name} fails on {prompt.id} ({where}) and {response}: {verdict.reason}")
+    return verdict
+
+
+def _is_regardless_of_response(reason: str, name: str, prompt: Prompt) -> bool:
+    """Return whether a failure lies in the reward, its call or the row, so that it would fail on any response."""
+    if ":" not in name or _OF_THE_CODE.search(reason) or not _RAISED.search(reason):
+        return True
+    missing = _MISSING_KEY.search(reason)
+    return missing is not None and missing[1] in (prompt.data_source, *map(str, columns_of(prompt).values()))
 
 
 def check_tests(

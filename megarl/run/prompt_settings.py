@@ -9,8 +9,9 @@ from megarl.config import Config
 from megarl.data.chat.chat_models import is_instruct, needs_template, turn_markers
 from megarl.data.chat.tokenizer import policy_tokenizer
 from megarl.data.checks.shown import shown_text
-from megarl.data.loading import Splits, check_turns
+from megarl.data.loading import Splits
 from megarl.data.prompts import longest_prompt
+from megarl.data.source_reader import check_turns
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.find_checkpoint import find_checkpoint
 from megarl.run.end_tokens import untrained_tokens

@@ -95,6 +95,7 @@ def unboxed(): return Given("1")
 def scored(): return Given("1", score=1)
 
 async def scoring(episode): return float(len(await episode.generate()) < 3)
+async def unsure(episode): return await scoring(episode)
 async def seeing(episode): await episode.generate()
 async def blind(episode):
     episode.begin([{"role": "user", "content": episode.problem}])
@@ -284,6 +285,21 @@ CASES: dict[str, Case] = {
         command="sft",
         make=lambda: make_ending_model("chat", "<|im_end|>"),
     ),
+    "thinking off as a text": Case(
+        Harmful.TEMPLATE_VARIABLE,
+        "doesn't read that as false",
+        [*CHATS, "data.chat_template_kwargs.enable_thinking=off", "rollout.max_response_tokens=32"],
+        {"train.jsonl": chats(content="So 2")},
+        ["data.chat_template_kwargs.enable_thinking=false"],
+        command="sft",
+        make=lambda: make_ending_model("chat", "<|im_end|>"),
+    ),
+    "truncated sampling": Case(
+        Harmful.TRUNCATED_SAMPLING,
+        "would be biased",
+        ["rollout.top_p=0.9", "schedule.minibatch_prompts=2"],
+        fix=["rollout.sampling_mask=true", "rollout.top_k=20"],
+    ),
     "teacher's end": Case(
         Harmful.OTHER_END_TOKEN,
         "the policy ends its responses with </s>, but model.reference=chat with <|im_end|>",
@@ -409,16 +425,17 @@ CASES: dict[str, Case] = {
     # during a run
     "reward that expires": Case(
         Harmful.NO_VERDICTS,
-        "no response of the last 3 steps got a verdict, mostly because of: PermissionError",
-        ["run.steps=5", "reward.name=expiring:score", "reward.grade_truncated=true"],
-        files={"expiring.py": EXPIRING},
+        "no response of the last 5 steps got a verdict, mostly because of: PermissionError",
+        ["run.steps=7", "reward.name=expiring:score", "reward.grade_truncated=true", "schedule.prompts_per_step=20"],
+        files={"expiring.py": EXPIRING, "train.jsonl": jsonl(sums(range(20)))},
         fixed_files={"expiring.py": EXPIRING.replace(">= 1", ">= 99")},
         during_run=True,
     ),
     "nothing to learn": Case(
         Harmful.NO_UPDATES,
         "the last 10 steps made no update",
-        ["run.steps=11", "rollout.max_response_tokens=2"],
+        ["run.steps=11", "rollout.max_response_tokens=2", "schedule.prompts_per_step=42"],
+        {"train.jsonl": jsonl(sums(range(42)))},
         fix=["rollout.max_response_tokens=24", "schedule.samples_per_prompt=8", "data.train=arithmetic"],
         during_run=True,
     ),
@@ -427,12 +444,12 @@ CASES: dict[str, Case] = {
         "reward.name=mistakes:brief is ignored",
         ["recipe=grpo", "environment.name=mistakes:scoring", "reward.name=mistakes:brief"],
         fix=["reward.name=environment + mistakes:brief"],
-        during_run=True,
     ),
     "default reward that is named": Case(
         Harmful.IGNORED_REWARD,
         "reward.name=math is ignored",
-        ["environment.name=mistakes:scoring", "reward.name=math"],
+        ["environment.name=mistakes:unsure", "reward.name=math", "schedule.prompts_per_step=180"],
+        {"train.jsonl": jsonl(sums(range(360)))},
         fix=["reward.name=environment + math", "reward.correct_term=environment"],
         during_run=True,
     ),

@@ -12,7 +12,7 @@ from whole_runs import megarl, train
 from megarl.cli import main
 from megarl.config import dump_config, parse_config, yaml12
 from megarl.data.sources import Rows
-from megarl.loop.preflight.services import check_secrets
+from megarl.run.early_checks import check_secrets
 from megarl.run.privacy import config_record, keep_private, remove_secrets
 from megarl.run.resume import differing
 from megarl.runtime.files import write_whole

@@ -8,8 +8,8 @@ import pytest
 from megarl.commands.report.runs import read_so_far
 from megarl.config import dump_config, parse_config, yaml12
 from megarl.config.overrides import apply_overrides
-from megarl.loop.preflight.services import check_secrets
 from megarl.plugins.calls import UserFunction
+from megarl.run.early_checks import check_secrets
 from megarl.run.export_files import policy_files
 from megarl.run.privacy import config_record
 from megarl.run.resume import differing

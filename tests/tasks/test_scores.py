@@ -136,7 +136,9 @@ def test_a_higher_score_has_a_higher_advantage_whatever_its_sign(name):
         ("reward.name=own:right+own:tidy reward.correct_term=sum", None),
         ("reward.name=own:right+own:tidy reward.correct_term=own:right", None),
         ("reward.name=0.5*math", None),
-        ("reward.name=0.4*math+0.4*countdown recipe=grpo", "error: .* nothing would be correct"),
+        ("reward.name=own:right+own:tidy recipe=grpo", "reward.name=.* no response counts as correct; for pass rates"),
+        ("reward.name=own:right+own:tidy recipe=grpo reward.correct_at=1", "error: .* reward.correct_term=own:right"),
+        ("reward.name=0.4*math+0.4*countdown recipe=grpo reward.correct_at=1", "error: .* nothing would be correct"),
         ("reward.name=math+0.2*format reward.correct_at=2 recipe=grpo", "warning: .* nothing would be correct"),
         ("reward.name=math-0.1*format", None),
         ("reward.name=2*math-0.1*format", None),
@@ -247,6 +249,14 @@ def test_groups_whose_scores_differ_raise_no_alarm_for_being_all_wrong():
         return alarms(Run(None, {}, [{"step": 1, "groups/mixed": 0, "groups/zero_variance": equal}]))
 
     assert raised(1.0) and not raised(0.2)
+
+
+def test_a_small_batch_raises_the_alarm_of_unmixed_groups_only_after_enough_groups():
+    def raised(mixed):
+        rows = [{"step": step, "groups/mixed": share} for step, share in enumerate(mixed, 1)]
+        return alarms(Run(None, {"schedule.prompts_per_step": 1}, rows))
+
+    assert not raised([0] * 20) and not raised([1] * 19 + [0] * 61) and raised([0] * 80)
 
 
 def test_the_reward_is_tried_on_every_data_source(tmp_path):

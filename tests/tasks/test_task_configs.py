@@ -12,7 +12,7 @@ from megarl.config.scores import ignored_reward
 from megarl.data.chat.tokenizer import load_tokenizer
 from megarl.data.prompts import checked_prompts, prompt_texts
 from megarl.data.tasks import load_tasks
-from megarl.loop.preflight import check_data
+from megarl.run.early_checks import check_unused_settings
 from megarl.run.epochs import counted_epochs
 from megarl.run.resume import CHANGEABLE, differing
 from megarl.runtime.messages.harmful import Harmful
@@ -148,7 +148,7 @@ def test_epochs_work_on_ranks_that_do_not_read_the_data():
 def test_a_top_level_key_that_no_task_takes_is_named(override):
     config, key = load_config("tasks.yaml", [override, "tasks.sums.reward.name=math"]), override.partition("=")[0]
     with accepting([Harmful.UNUSED_SETTING]):
-        found = [one.message for one in findings_of(lambda: check_data(config, "eval"))]
+        found = [one.message for one in findings_of(lambda: check_unused_settings(config))]
     said = f"{key}: no task inherits this top-level setting; set it as tasks.NAME.{key}"
     assert found == [said] * (key != "data.eval_limit")
 

@@ -27,7 +27,9 @@ from megarl.data.benchmarks import BOXED, EVALUATION_SETS, LIST, TRAINING_SETS, 
 from megarl.data.checks.unusable import FIRST_ROWS
 from megarl.data.columns import Row, value_of
 from megarl.data.decontamination import NGRAM
+from megarl.data.placeholders import whole_template
 from megarl.data.readers.folders import is_file_name
+from megarl.data.readers.splits import is_selection
 from megarl.data.sources import Rows
 from megarl.runtime.files import path
 from megarl.runtime.messages.console import PlainConsole
@@ -134,10 +136,21 @@ def _parser(name: str) -> argparse.ArgumentParser:
 def _task_of(config: Config, source: str) -> tuple[Config, str]:
     """Return the config of the task that trains on the source, and the prefix of its keys; else the whole config."""
     for name, task in config.of_tasks.items():
-        sources = task.data.train if isinstance(task.data.train, list) else task.data.train_shares
-        if name and os.path.abspath(source) in map(os.path.abspath, sources):
+        if name and _trains_on(task, source):
             return task, f"tasks.{name}."
     return config, ""
+
+
+def _trains_on(config: Config, source: str) -> bool:
+    sources = config.data.train if isinstance(config.data.train, list) else config.data.train_shares
+    return os.path.abspath(source) in map(os.path.abspath, sources)
+
+
+def _take_selection(options: argparse.Namespace, data: DataConfig) -> None:
+    """Read the rows that the config trains on, unless flags name others."""
+    options.split = options.split or data.train_split
+    if not is_file_name(options.source) and not training_set(options.source):
+        options.subset = options.subset or data.subset
 
 
 def _job(options: argparse.Namespace, config: Config | None) -> Preparation:
@@ -145,10 +158,12 @@ def _job(options: argparse.Namespace, config: Config | None) -> Preparation:
         raise UserError(f"--out {options.out}: should end in .jsonl")
     named = training_set(options.source)
     for option in ("subset", "split"):
-        if getattr(options, option) and is_file_name(options.source):
+        if getattr(options, option) and is_file_name(options.source) and "[" not in getattr(options, option):
             raise UserError(
                 f"--{option} {getattr(options, option)}: {options.source} is a file; this option is for hub data sets"
             )
+    if config and _trains_on(config, options.source):
+        _take_selection(options, config.data)
     preset = options.preset or (options.source.partition("@")[0] if named else "generic")
     columns = (options.problem_column, options.answer_column, options.answer_rule)
     if preset == "generic":
@@ -197,10 +212,11 @@ def _layout(options: argparse.Namespace, rule: str | None, config: Config | None
     defaults: list[tuple[str, str | None, str | None]] = [("question", "answer", None)]
     if config:
         defaults.insert(0, (config.data.prompt_key, config.data.answer_key, config.data.answer_pattern))
+    template = whole_template(config.data) if config else ""
     layouts = []
     for problem, answer, pattern in defaults:
         column = None if options.answer_column == "null" else options.answer_column or answer
-        layouts.append(Layout((options.problem_column or problem,), column, rule or pattern))
+        layouts.append(Layout((options.problem_column or problem,), column, rule or pattern, template=template))
     if len(set(layouts)) == 1:
         return layouts[0]
     rows = Rows("SOURCE", options.source, options.subset, options.split or "train", streaming=True)
@@ -312,6 +328,8 @@ def _show(job: Preparation, manifest: dict, prefix: str) -> None:
         )
     data = job.prompts or DataConfig(train=job.source)
     overrides = {"train": str(job.out)} | overrides_of(data, job.problem_set.layouts)
+    if is_selection(data.train_split):  # which the output must not be sliced by again
+        overrides["train_split"] = "train"
     changes = [
         f"{prefix}data.{key}={value or 'null'}"
         for key, value in overrides.items()

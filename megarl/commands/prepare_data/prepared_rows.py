@@ -27,14 +27,12 @@ from megarl.data.columns import (
     answer_text,
     folded,
     has,
-    lost_backslash,
     scalar_of,
     typed,
     value_of,
 )
 from megarl.data.copies import Compared, compared
 from megarl.data.images import RowImages, unread_column, with_value
-from megarl.data.loading import single_backslash
 from megarl.data.placeholders import LETTERED, fields_of, named_columns
 from megarl.data.problems import Problem
 from megarl.data.sft.sft_layouts import FURTHER_PARTS
@@ -90,10 +88,9 @@ class RowReader:
         """Return the problem with its completed prompt, and the columns to write. Raises UnusableRow."""
         row, images = self._pictures.taken(where, row, self._rows.folder) if self._pictures else (row, ())
         problem = layout.problem_of(where, row)
-        if command := lost_backslash(problem.answer):
-            raise UnusableRow(single_backslash("the answer", command))
         problem = problem.replaced(fields=fields_of(self._templated, where, problem.row), images=images)
         checker = self._checker(layout, row)
+        checker.check_cells(where, problem, is_table=isinstance(row, TextRow))
         completed = checker.checked(where, problem)
         columns = self._with_problem(self._further(problem.row, layout), row, problem, layout)
         if source_format := checker.source_format(problem):
@@ -179,7 +176,8 @@ class RowReader:
     def _with_problem(self, columns: Row, row: Row, problem: Problem, layout: Layout) -> Row:
         """Add the config's own columns, and `question` and `answer` where a run needs no other value of that name."""
         for column in self._own_keys:
-            columns = _with_column(columns, column, _stored(row, column))
+            if has(row, column):  # a prompt that is built from other columns needs none
+                columns = _with_column(columns, column, _stored(row, column))
         is_text = not problem.turns or problem.turns == ({"role": "user", "content": problem.text},)
         plain: Row = {"question": problem.turns or problem.text}
         if is_text and not self._keeps_all:

@@ -10,6 +10,8 @@ from typing import Annotated, Any
 
 from pydantic import AliasChoices, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
+from megarl.data.printed import printed_value
+
 Turn = dict[str, Any]  # a Message as templates read it: without null fields, and with `weight` only if that isn't 1
 LOSS_FLAGS = ("weight", "loss", "loss_weight", "loss_mask", "step_loss_mask", "train", "training", "trainable")
 ROLES = {  # the spellings of each role, also as ShareGPT's `from`
@@ -20,7 +22,8 @@ ROLES = {  # the spellings of each role, also as ShareGPT's `from`
     **dict.fromkeys(("observation", "function", "function_response", "tool_response", "tool"), "tool"),
 }
 _STRUCTURE = re.compile(r"""\s*"?(\[\s*\\?"?)?\{\s*\\*["']""")  # begins the text of a mapping, or of a list of them
-_MESSAGES = re.compile(r"""\s*\[\s*\{\s*["'](role|from)["']\s*:\s*["'](system|user|human|assistant|gpt)\b""")
+_MESSAGES = re.compile(r"""\s*\[\s*\{\s*["'](role|from|content|value)["']\s*:""")  # begins a list of them
+_ROLE = re.compile(r"""["'](role|from)["']\s*:\s*["'](system|user|human|assistant|gpt)\b""")
 
 
 class BadMessage(ValueError):
@@ -119,7 +122,7 @@ def messages_of(value: Any) -> tuple[Turn, ...]:
     messages = _items(value)
     mappings = [item for item in messages if isinstance(item, dict)]
     if not mappings and isinstance(value, str) and _is_cut_off(value):
-        raise BadMessage("it begins like a list of messages, but is not valid JSON")
+        raise BadMessage("it begins like a list of messages, but is not valid JSON or Python")
     # A text or a mapping may well be other data that has a `role`, such as a person's.
     has_role = isinstance(value, list) and any("role" in item for item in mappings)
     if not has_role and not any(map(_is_message, mappings)):
@@ -140,13 +143,13 @@ def _is_message(item: dict[str, Any]) -> bool:
 
 def _is_cut_off(text: str) -> bool:
     """Return whether a text begins a list of messages, and isn't a whole one that further text follows."""
-    if not _MESSAGES.match(text):
+    if not _MESSAGES.match(text) or not _ROLE.search(text):
         return False
-    try:
+    with suppress(ValueError, RecursionError):
         json.JSONDecoder().raw_decode(text.lstrip())
-    except ValueError, RecursionError:
-        return True
-    return False
+        return False
+    whole, end, further = text.strip().rpartition("}]")
+    return not (further and isinstance(printed_value(whole + end), list))
 
 
 def _with_role(number: int, message: Any) -> dict[str, Any]:
@@ -279,10 +282,3 @@ def _tool(number: int, tool: Any) -> dict[str, Any]:
 
 def _without_null_keys(mapping: dict[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in mapping.items() if value is not None}
-
-
-def without_nulls(value: Any) -> Any:
-    """Return a value without the null fields of its mappings, at any depth."""
-    if isinstance(value, dict):
-        return {key: without_nulls(item) for key, item in value.items() if item is not None}
-    return [without_nulls(item) for item in value] if isinstance(value, list) else value

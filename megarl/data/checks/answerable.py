@@ -2,14 +2,16 @@
 
 import re
 from collections.abc import Callable, Collection, Iterable
+from typing import Any
 
 from megarl.config import DataConfig, RewardConfig
 from megarl.data.benchmarks import UnusableRow
 from megarl.data.chat.conversations import decoded
+from megarl.data.checks.backslashes import check_answer
 from megarl.data.checks.multiple_choice import MultipleChoice
 from megarl.data.checks.options import items_of
 from megarl.data.checks.shown import Gaps, is_placed, shown_text, with_appended
-from megarl.data.checks.unusable import check_cells
+from megarl.data.checks.unusable import check_computed, check_totals
 from megarl.data.columns import folded
 from megarl.data.problems import Problem
 from megarl.plugins.loader import terms
@@ -29,6 +31,7 @@ _PROMPT_PART = re.compile(  # for sft, where any prompt has a target to train on
     rf"(\w+_)?({'|'.join(CONTEXTS)}|document|schema|input|instruction|history)s?|system(_prompt|_message)?"
     "|question|problem|prompt|query|tools|functions"
 )
+_LABEL = re.compile(r"[A-Za-z][\w-]{0,40}", re.ASCII)  # one word, such as a topic, is no passage
 _SETTINGS = ("system", "tools")  # columns that the reader puts into a prompt, if it can
 FEW_LISTS, MANY_LISTS = 0.05, 100  # above this share of a source's rows, or this number, lists need data.list_answer
 _LIST_KEY = "data.list_answer"
@@ -38,7 +41,7 @@ class Answerable:
     """Checks the problems of one source. Call `report` after the last.
 
     `reward` is None if an environment may score. `scan` reads the source's problems anew.
-    If it `keeps_mappings`, the run's reward isn't known.
+    If it `keeps_mappings`, the run's reward isn't known. Prompts may lack the `used_columns`.
     """
 
     def __init__(
@@ -50,7 +53,9 @@ class Answerable:
         is_sft: bool = False,
         keeps_mappings: bool = False,
         has_episodes: bool = False,
+        used_columns: Collection[str] = (),
     ) -> None:
+        self._used_columns = used_columns
         self._data, self._is_sft, self._has_episodes = data, is_sft, has_episodes
         self._terms = set(terms(reward.name)) if reward else set()
         self._tests_key = reward.code.tests_key if reward else None
@@ -70,14 +75,25 @@ class Answerable:
     def fix(self) -> str:
         """What to check if too many rows are unusable."""
         answer = "reward.code.tests_key" if "code" in self._terms else "data.answer_key"
-        return f"check data.prompt_key, {answer} and reward.name"
+        fix = f"check data.prompt_key, {answer} and reward.name"
+        may_lack_answers = self._data.answer_key and not self._is_sft and not self._terms & {*MATH, "countdown"}
+        return f"{fix} (if the reward needs no ground truth, set data.answer_key=null)" if may_lack_answers else fix
+
+    def check_cells(self, where: str, problem: Problem, is_table: bool) -> None:
+        """Raise UnusableRow for a damaged cell. Outside mathematics and CSV files, the same text may be meant."""
+        if not self._is_sft:
+            check_answer(where, problem.answer, is_math=bool(self._terms & MATH))
+        remedy = "" if self._is_math else "; if that is meant, set data.auto_format=false"
+        if self._is_math or self._data.auto_format and is_table:
+            check_computed(where, problem, not self._is_math, remedy)
+        if self._is_math or self._data.auto_format:
+            check_totals(where, problem, remedy)
 
     def checked(self, where: str, problem: Problem, used: Collection[str] | None = None) -> Problem:
         """Return the problem with all that its prompt needs. Raises UnusableRow.
 
         `used`: the folded names of the columns that the reader has made it of; None: its prompt's and its answer's.
         """
-        check_cells(where, problem)
         if problem.answer == "NaN" and self._is_math:
             raise UnusableRow(f"{where}: the ground truth is a table's missing value, 'NaN'")
         if "code" in self._terms:
@@ -170,12 +186,9 @@ class Answerable:
     def _find_unused(self, where: str, problem: Problem, used: Collection[str]) -> None:
         """Count the columns that are named like a part of a prompt, are not `used`, and don't just repeat it."""
         for column, value in problem.row.items():
-            if (name := folded(column)) in used:
+            if (name := folded(column)) in used or name in self._used_columns:
                 continue
-            if self._is_sft:
-                is_part = bool(_PROMPT_PART.fullmatch(name))
-            else:
-                is_part = bool(self._terms & MATH) and name in (*CONTEXTS, "input") and isinstance(value, str)
+            is_part = self._may_be_part(name, value)
             if not (is_part or name in _SETTINGS) or is_placed(self._data, [column]):
                 continue
             value = decoded(value)
@@ -186,8 +199,16 @@ class Answerable:
             if " ".join(value[:200].split()) in " ".join(shown_text(self._data, problem).split()):
                 continue
             fix = f"if the questions need it, add {{row.{column}}} to data.prompt_template"
+            fix += "; if not, list it in data.columns"
             if is_part:
                 self._gaps.add(where, f"lack the column {column}", fix)
             elif name == "system" or not self._has_episodes:
                 words = f"{self._gaps.setting}: prompts such as {where} lack the column {column}; {fix}"
                 warn_once(ADVICE, words, "data.prompt_template", topic=(self._gaps.setting, name))
+
+    def _may_be_part(self, name: str, value: Any) -> bool:
+        if self._is_sft:
+            return bool(_PROMPT_PART.fullmatch(name))
+        if not self._terms & MATH or not isinstance(value, str):
+            return False
+        return name == "input" or name in CONTEXTS and not _LABEL.fullmatch(value)

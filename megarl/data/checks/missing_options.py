@@ -11,7 +11,6 @@ from megarl.data.problems import Problem
 from megarl.rewards.choices import inline_options, with_value
 from megarl.runtime.messages.harmful import Harmful
 from megarl.runtime.messages.terminal import harmful
-from megarl.types import UserError
 
 FORMS = ("?", " ?", "? ", "(?)", "?)", "?.", "['?']", '["?"]', r"\text{?}", r"\text{(?)}", r"\boxed{?}")
 LETTER_ANSWERS = {form.replace("?", letter): letter for letter in "ABCDEFGHIJabcdefghij" for form in FORMS}
@@ -19,14 +18,17 @@ SHORT_ANSWERS = {*LETTER_ANSWERS, *"0123456789"}  # those that may name an optio
 SEARCHED = 64  # rows in which options are sought in columns of any name
 FEW_LETTERS = 0.05  # up to this share, ground truths that are letters may be points, grades or variables
 NEARLY_ALL = 0.9
+_RANGE = re.compile(r"(?i:grade|scale|rate|rating)\b[^.?]{0,40}?\b([A-Z]) ?(?:to|through|[-–]) ?([A-Z])\b")
 
 
 def is_unexplained_letter(data: DataConfig, problem: Problem) -> bool:
     """Return whether the ground truth is a capital letter, and the prompt has nothing that it could stand for."""
     letter = LETTER_ANSWERS.get(problem.answer, "")
-    if not letter.isupper():
+    if not letter.isupper() or data.choice_answer == "text":
         return False
     telling, shown = "B" if letter in "AI" else letter, shown_text(data, problem)  # those two are words
+    if any(first <= letter <= last for first, last in _RANGE.findall(shown)):
+        return False
     return not re.search(rf"(?<![A-Za-z]){telling}(?![a-z])", shown) and not inline_options(shown)
 
 
@@ -55,15 +57,15 @@ class MissingOptions:
             if any(option not in shown for option in options):
                 self._columns[name] += any(reading(kind, answer, options) for kind in ("letter", "index0", "index1"))
 
-    def report(self, may_refuse: bool) -> None:
-        """Report such rows. If it `may_refuse`, raises UserError if most rows are letters for a certain column."""
+    def report(self) -> None:
+        """Report such rows, unless data.choice_answer says that their ground truths are meant as they stand."""
+        if self._data.choice_answer == "text":
+            return
         rows, most = self._gaps.rows, NEARLY_ALL * min(self._count, SEARCHED)
         column = next((name for name, count in self._columns.most_common(1) if count > most), None)
         fix = self._gaps.fix(f"set data.options_key={column}" if column else "name their column in data.options_key")
         if self._letters > max(FEW_LETTERS * rows, 1):
             fault = f"is a letter, but their prompts show no options (first {self._first_letter}); {fix}"
-            if column and may_refuse and self._letters * 2 > rows:
-                raise UserError(self._message(self._letters, fault))
             self._gaps.report_gap(self._letters, self._message(self._letters, fault), "data.options_key")
         elif self._count > max(NEARLY_ALL * rows, 3) and column:
             fault = f"may name an option in the column {column}, which their prompts lack; if so, {fix}"
@@ -73,4 +75,5 @@ class MissingOptions:
             harmful(Harmful.AMBIGUOUS_ANSWERS, self._message(self._count, fault), "data.answer_key")
 
     def _message(self, count: int, fault: str) -> str:
-        return f"{self._gaps.setting}: the ground truth of {count} of {self._gaps.rows} rows {fault}"
+        other = "if the ground truths name no options, set data.choice_answer=text"
+        return f"{self._gaps.setting}: the ground truth of {count} of {self._gaps.rows} rows {fault}; {other}"

@@ -26,7 +26,6 @@ from megarl.data.checks.options import (
     whole_numbers,
 )
 from megarl.data.checks.shown import Gaps, is_placed, shown_text, with_appended
-from megarl.data.checks.unusable import ERROR_VALUE
 from megarl.data.columns import has, listed
 from megarl.data.placeholders import LETTERED
 from megarl.data.problems import Problem
@@ -82,7 +81,7 @@ class MultipleChoice:
         return problem
 
     def report(self) -> None:
-        self._missing.report(may_refuse=self._completes)
+        self._missing.report()
         self._conventions.rows = self._gaps.rows
         self._conventions.report()
         if self._opened:
@@ -172,7 +171,7 @@ class MultipleChoice:
         if kind is None and self._compares and answer:
             if not inline:
                 fault = f"lack the column {name}, as the ground truths name none of its options"
-                self._gaps.add(where, fault, "check data.answer_key", answer)
+                self._add_unless_listed(where, columns, fault, "check data.answer_key", answer)
             return problem
         if not inline and self._is_listed(shown, kind, options, labels):
             return problem
@@ -243,13 +242,18 @@ class MultipleChoice:
         placeholder = f"{{row.{name}{LETTERED}}}" if len(columns.names) == 1 else "them, with letters,"
         fix = self._gaps.fix(f"write {placeholder} in data.prompt_template")
         if not (is_lettered or placed) and (self._compares or not columns.has_distractors):
-            self._gaps.add(where, f"lack the options in the column {name}", fix)
+            self._add_unless_listed(where, columns, f"lack the options in the column {name}", fix)
         elif self._compares and kind == "letter" and not is_lettered:
             fault = f"show the column {name} without the letters that the ground truths name"
             self._conventions.add(where, fault, fix)
         elif self._compares and kind in ("index0", "index1"):
             fault = f"don't say that the answer is {MEANINGS[kind]} for the column {name}"
             self._conventions.add(where, fault, fix)
+
+    def _add_unless_listed(self, where: str, columns: OptionColumns, fault: str, fix: str, example: str = "") -> None:
+        """Count a prompt that lacks these columns, unless data.columns says that they are for the reward."""
+        if not {*columns.names} <= {*self._data.columns}:
+            self._gaps.add(where, fault, f"{fix}; if the questions don't need it, list it in data.columns", example)
 
     def _check_indices(self, where: str, answer: str, options: Options) -> None:
         """Raise UnusableRow for a list with a 0 or 1 for each option, or with any other index twice."""
@@ -265,9 +269,6 @@ class MultipleChoice:
             raise UnusableRow(
                 f"{where}: the ground truth {answer!r:.40} is none of the {len(options)} options in {name}"
             )
-        for text in options:
-            if text.startswith("#") and ERROR_VALUE.fullmatch(text):
-                raise UnusableRow(f"{where}: an option in {name} is a spreadsheet's error value, {text!r}")
 
     def _check_needs_none(self, where: str, problem: Problem, columns: OptionColumns) -> None:
         """Raise UnusableRow if a row without options has a letter or an index as its ground truth."""
@@ -292,7 +293,7 @@ class MultipleChoice:
             and cell.strip() not in shown_text(self._data, problem)
         ):
             fix = f"separate its options by |, or add {{row.{name}}} to data.prompt_template"
-            self._gaps.add(where, f"lack the column {name}, which is not a list", fix, cell)
+            self._add_unless_listed(where, columns, f"lack the column {name}, which is not a list", fix, cell)
 
 
 def _lettered_in(shown: str, options: Options) -> Options:

@@ -17,6 +17,7 @@ from megarl.data.chat.token_counts import is_overlong
 from megarl.data.chat.turn_frame import check_opens_turn, closing_tokens, special_ids
 from megarl.data.checks.unread_keys import check_keys
 from megarl.data.checks.unusable import MOST_SHARE
+from megarl.data.checks.variables import check_variables
 from megarl.data.problems import Problem, Problems
 from megarl.data.prompts import encode_prompts, prompt_texts
 from megarl.data.sft.demonstrations import targets_for
@@ -65,8 +66,12 @@ def check_prompts(
         data, rows = data.model_copy(update={"images": False}), [*map(_without_images, rows)]
     texts, prompts = prompt_texts(data, rows, tokenizer), encode_prompts(data, rows, tokenizer)
     ignored_switches = []
+    has_messages = not isinstance(problems, Problems) or any(
+        "messages" in of for of in problems.further_digests.values()
+    )
     if data.chat_template:
         ignored_switches = _check_switches(data, tokenizer)
+        check_variables(data, problems if has_messages else (), tokenizer)
         check_opens_turn(data, tokenizer, [QUESTION], rows[0].id)
     repeats = 1 + REPEATED // len(rows)
     same_text = texts * repeats == prompt_texts(data, rows * repeats, tokenizer)
@@ -90,7 +95,7 @@ def check_prompts(
     told = [f"{next(iter(changes))} ({len(changes)} of {len(rows)} rows looked at)"] if changes else []
     if sum(changes.values()) >= BAD_SHARE * len(rows):
         raise UserError(f"{told[0]}; {RESTORE}")
-    if not isinstance(problems, Problems) or any("messages" in of for of in problems.further_digests.values()):
+    if has_messages:
         told += check_keys(problems, str(tokenizer.chat_template) if data.chat_template else "", with_responses)
     if with_responses:
         check_responses(rows, tokenizer)

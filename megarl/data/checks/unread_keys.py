@@ -3,8 +3,10 @@
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from typing import Any
 
+from megarl.config.yaml12 import SWITCH_WORDS
 from megarl.data.chat.conversations import ROLES, Function, Message, Tool, is_empty
 from megarl.data.problems import Problem
 from megarl.runtime.messages.harmful import Harmful
@@ -12,8 +14,11 @@ from megarl.runtime.messages.terminal import harmful, printable, shortened
 
 SHOWN = 20  # keys of a set that a message names
 # Names of what belongs to a message's text, and of what decides whether it is trained on.
-_OF_TEXT = re.compile(r"call|tool|func|arg|param|schema|reason|think|thought|rationale|analysis|cot$|^(text|value)$")
-_OF_LOSS = re.compile(r"loss|mask|weight|train|learn|label|target|supervis|ignor|skip|exclu|keep|grad")
+_OF_TEXT = re.compile(
+    r"(^|_)((tool|func)|(call|arg|argument|param|parameter|schema|reason|reasoning|think|thinking|thought|rationale)s?"
+    r"(_|$)|analysis$|cot$)|^(text|value)$"
+)
+_OF_LOSS = re.compile(r"(^|_)(loss|mask|weight|train|learn|label|target|supervis|ignor|skip|exclu|keep|grad(?!e))")
 _NESTED = ("function", "arguments", "parameters", "text")  # templates read these of calls, tools and parts
 _METADATA = re.compile(r"(^|_)(ids?|(finish|stop)_reason|tokens|count|time|timestamp|ms)$")
 
@@ -51,6 +56,16 @@ def _reads(template: str, owner: str, key: str) -> bool:
     return bool(re.search(rf"\b{name}\b" if owner == "the variable" else rf"\.{name}\b|(['\"]){name}\1", template))
 
 
+@lru_cache(maxsize=1024)
+def _in_snake_case(key: str) -> str:
+    return re.sub(r"(?<=[a-z])(?=[A-Z])|[-. ]", "_", key).casefold()
+
+
+def _may_be_loss_flag(name: str, value: Any) -> bool:
+    """Return whether a key is named like a loss flag, and isn't a text such as a `target_language`."""
+    return bool(_OF_LOSS.search(name)) and (not isinstance(value, str) or value.strip().casefold() in SWITCH_WORDS)
+
+
 def _further_keys(problem: Problem, is_sft: bool) -> Iterator[tuple[str, str, Any, bool]]:
     """Yield what megarl doesn't read: its owner, its name, its value, and whether it may change what is trained."""
     turns = (*problem.turns, *problem.reply)
@@ -60,15 +75,16 @@ def _further_keys(problem: Problem, is_sft: bool) -> Iterator[tuple[str, str, An
             yield "the role", turn["role"], True, is_sft
         is_target = is_sft and turn["role"] == "assistant"
         for key in sorted(turn.keys() - Message.model_fields.keys()):
-            name, value = key.casefold().removeprefix("content."), turn[key]
+            name, value = _in_snake_case(key.removeprefix("content.")), turn[key]
             is_text = turn["role"] == "assistant" and _OF_TEXT.search(name) or name in ("tools", "functions")
             is_text = is_text or is_empty(turn) and key not in beside_text and not isinstance(value, int)
             is_repeated = isinstance(value, str) and value.strip() in turn["content"]  # as SWE-agent's `thought`
-            is_part = is_text and not is_repeated or is_target and _OF_LOSS.search(name)
+            is_part = is_text and not is_repeated or is_target and _may_be_loss_flag(name, value)
             yield "a message's key", key, value, bool(is_part and not _METADATA.search(name))
         for function in (call["function"] for call in turn.get("tool_calls", ())):
             for key in sorted(function.keys() - Function.model_fields.keys()):
-                is_of_call = not function["arguments"] or _OF_TEXT.search(key) or is_sft and _OF_LOSS.search(key)
+                is_flag = is_sft and _may_be_loss_flag(_in_snake_case(key), function[key])
+                is_of_call = not function["arguments"] or _OF_TEXT.search(_in_snake_case(key)) or is_flag
                 yield "a tool call's key", key, function[key], bool(is_of_call and not _METADATA.search(key))
     for tool in problem.tools:
         function = tool.get("function") or tool

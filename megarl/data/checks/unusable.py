@@ -16,23 +16,31 @@ FIRST_ROWS = 1000  # if all of these lack a column, the rest isn't read
 FEWEST_ROWS = 100  # of a source that is read only in part, from which their share counts
 SHOWN_REASONS = 3
 # What spreadsheets and pandas write for a value that they couldn't compute, and formulas that were saved as text.
-ERROR_VALUE = re.compile(
-    r"#(?:[A-ZÜ¡¿/0_]{2,12}[!?]|N/[AD]|NV|#{2,})|Err:[0-9]{3}|nan|<NA>|=[A-Z]+\(.*[A-Z]\$?[0-9].*\)"
-)
+ERROR_VALUE = re.compile(r"#(?:[A-ZÜ¡¿/0_]{2,12}[!?]|N/[AD]|NV|#{2,})|Err:[0-9]{3}|nan|<NA>")
+FORMULA = re.compile(r"=[A-Z]+\(.*[A-Z]\$?[0-9].*\)")
 TOTALS = re.compile(r"(?i)(?:(?:grand |sub-? ?)?totals?|sum|summe|gesamt(?:summe|ergebnis)?|average|合计|总计)\s*:?")
+_AMOUNT = re.compile(r"\W*[0-9][0-9\W]*")
 
 
 class UnusableSource(UserError):
     """Too many of a source's rows are unusable."""
 
 
-def check_cells(where: str, problem: Problem) -> None:
-    """Raise UnusableRow for a spreadsheet's error value, and for its row of totals."""
-    for what, text in (("ground truth", problem.answer), ("problem", problem.text)):
-        if text[:1] in "#En<=" and ERROR_VALUE.fullmatch(text.strip()):
-            raise UnusableRow(f"{where}: the {what} is a spreadsheet's error value or formula, {text.strip()!r:.60}")
-    if len(problem.text) < 20 and TOTALS.fullmatch(problem.text.strip()):
-        raise UnusableRow(f"{where}: {problem.text.strip()!r} is a spreadsheet's row of totals, not a problem")
+def check_computed(where: str, problem: Problem, takes_formulas: bool, remedy: str) -> None:
+    """Raise UnusableRow for a spreadsheet's error value or formula. The message ends with the `remedy`."""
+    for what, text in (("ground truth", problem.answer.strip()), ("problem", problem.text.strip())):
+        if text[:1] in "#En<" and ERROR_VALUE.fullmatch(text):
+            raise UnusableRow(f"{where}: the {what} is a spreadsheet's error value, {text!r}{remedy}")
+    if not takes_formulas and FORMULA.fullmatch(formula := problem.answer.strip()):
+        raise UnusableRow(f"{where}: the ground truth is a spreadsheet's formula, {formula!r:.60}{remedy}")
+
+
+def check_totals(where: str, problem: Problem, remedy: str) -> None:
+    """Raise UnusableRow if all of a prompt is a word such as `Total`, and its ground truth is a number."""
+    if len(problem.text) >= 20 or problem.fields or problem.images or not _AMOUNT.fullmatch(problem.answer):
+        return
+    if TOTALS.fullmatch(text := problem.text.strip()):
+        raise UnusableRow(f"{where}: {text!r} is a spreadsheet's row of totals, not a problem{remedy}")
 
 
 def report(rows: list[Unusable], kept: int, setting: str, fix: str, is_whole: bool = True) -> None:

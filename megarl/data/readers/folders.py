@@ -86,10 +86,18 @@ def check_split(setting: str, folder: Path, files: list[Path], split: str) -> No
     elif not named and other and split in SPLIT_NAMES and (other == "train") != (split == "train"):
         harmful(
             Harmful.WRONG_SPLIT,
-            f"{setting}={folder} has no split {split}, only {other}; name other problems or, if you mean these, "
+            f"{setting}={folder} has no split {split}, only {other}; name other problems or, if you mean these, set "
+            f"{split_key(setting)}{other} or name "
             f"{files[0] if len(files) == 1 else folder / f'*{files[0].suffix}'}",
             setting,
         )
+
+
+def split_key(setting: str) -> str:
+    """Return how the split of the source in `setting` is named, up to its value."""
+    if not setting.startswith("data."):
+        return "--split "
+    return "data.train_split=" if setting == "data.train" else "data.eval_split="
 
 
 def _split_of(file: Path) -> str | None:
@@ -104,7 +112,10 @@ def saved_files(setting: str, folder: Path, split: str) -> list[Path] | None:
         if index.is_file():
             splits = json.loads(index.read_bytes())["splits"]
             if split not in splits:
-                raise UserError(f"{setting}={folder} has no split {split}; it has: {', '.join(splits)}")
+                names = ", ".join(splits)
+                raise UserError(
+                    f"{setting}={folder} has no split {split}; it has: {names}; set {split_key(setting)}NAME"
+                )
             folder = folder / split
         elif not ((folder / "state.json").is_file() and (folder / "dataset_info.json").is_file()):
             return None

@@ -101,7 +101,7 @@ def _demonstration(data: DataConfig, layout: Layout, where: str, row: Row) -> Pr
     turns = messages[: -len(reply)]
     if not is_one_column:
         asked = layout.turns(where, row)
-        question = asked[-1]["content"] if asked else scalar_of(value_of(row, prompt_key))
+        question = asked[-1]["content"] if asked else layout.own_text(row)
         has_more = len(turns) > max(len(asked), 1)  # of the conversation than the prompt's column
         if not (has_more and any(turn["content"].strip() == question.strip() for turn in turns)):
             if has_more and any(turn["role"] == "assistant" for turn in turns):

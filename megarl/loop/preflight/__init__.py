@@ -23,10 +23,16 @@ from megarl.loop.preflight.functions import check_functions
 from megarl.loop.preflight.machine import check_machine, check_packages, check_precision
 from megarl.loop.preflight.memory import check_gpu_memory, check_state_blocks
 from megarl.loop.preflight.model import check_model, check_reference
-from megarl.loop.preflight.rewards import check_code_tests, check_ground_truths, check_reward, check_reward_calls
-from megarl.loop.preflight.services import check_secrets, check_trackers
+from megarl.loop.preflight.rewards import (
+    check_code_tests,
+    check_ground_truths,
+    check_reward,
+    check_reward_calls,
+)
+from megarl.loop.preflight.services import check_trackers
 from megarl.run.checked_run import CheckedRun
 from megarl.run.data_check import DataCheck, DataCheckFile, NewDataCheck
+from megarl.run.early_checks import check_settings
 from megarl.run.end_tokens import check_teachers_end, check_token_rows
 from megarl.run.epochs import counted_epochs, counts_epochs
 from megarl.run.mirror.fetch import check_mirror
@@ -54,6 +60,7 @@ def check_run(
     if config.run.mirror:
         check_mirror(config, resume)
     checks = Checklist()
+    check_settings(checks, config, command)
     _check_surroundings(checks, config, command)
     has_model = _check_models(checks, config, command, weights)
     data_check, new_data_check = _check_all_rows(checks, config, command, has_model, problems)
@@ -72,8 +79,6 @@ def _check_surroundings(checks: Checklist, config: Config, command: str) -> None
         check_machine(config, generates=command != "sft")
     with checks.check():
         check_trackers(config)
-    with checks.check():
-        check_secrets(config, command)
 
 
 def _check_models(checks: Checklist, config: Config, command: str, weights: bool) -> bool:

@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any
 
 from megarl.config import Config
-from megarl.config.tasks import unused_keys
 from megarl.data.chat.tokenizer import policy_tokenizer
 from megarl.data.checked import CheckedData
 from megarl.data.checks.unusable import FEW_SHARE
@@ -31,9 +30,6 @@ from megarl.types import UserError
 
 def check_data(config: Config, command: str, problems: LoadedData | None = None) -> LoadedData:
     """Return the problems of each split that the command uses, unless they are given. Raises UserError."""
-    if unused := unused_keys(config):
-        words = f"{', '.join(unused)}: no task inherits this top-level setting; set it as tasks.NAME.{unused[0]}"
-        harmful(Harmful.UNUSED_SETTING, words, unused[0])
     if problems is None:
         problems = load_tasks(config, command, begun_origins(config))
     needs_images = config.data.images and not config.has_episodes  # which may bring their own
@@ -115,7 +111,10 @@ def _check_held_out(config: Config, problems: LoadedData) -> None:
     """Report the training problems that are copies of evaluation problems."""
     train, copies = problems["train"], problems.copies
     originals = {(copy.original_source, copy.original_id) for copy in copies}
-    overlap = f"{len(originals)} evaluation problems"
+    held_out = problems.get("eval", Problems(()))
+    are_all_loaded = {source for source, _ in originals} <= held_out.firsts.keys()  # sft doesn't keep data.eval
+    total = f" of the {len(held_out)}" if are_all_loaded else ""
+    overlap = f"{len(originals)}{total} evaluation problems"
     key = "data.validation" if copies[0].original_source == config.data.validation else "data.eval"
     example = f"such as {copies[0].original_id} as {copies[0].id}"
     if not config.data.decontaminate:

@@ -13,6 +13,7 @@ from megarl.data.chat.turn_frame import messages_behind
 from megarl.data.checks.unusable import FEW_SHARE
 from megarl.data.loading import Split, Splits
 from megarl.data.prompts import checked_prompts
+from megarl.loop.preflight.returns import always_returns_number
 from megarl.models.family import architecture, read_hf_config
 from megarl.plugins.loader import ENVIRONMENT, terms
 from megarl.rewards.scoring import columns_of
@@ -36,6 +37,8 @@ def check_episodes(config: Config, problems: Splits) -> None:
         _check_verifiers(config, problems)
         tasks = [problem for split in problems.values() for problem in split]
         trial_rows = [task.row for task in tasks[:: len(tasks) // _TRIAL_TASKS + 1]]
+    if environment.name and always_returns_number(environment.name) and (warning := ignored_reward(config)):
+        harmful(Harmful.IGNORED_REWARD, warning, "reward.name")
     if offer := check_environment(config, trial_rows):
         _check_tools(config, offer.schemas(), problems)
         for words in offer.notes:
@@ -124,8 +127,6 @@ def _check_lengths(config: Config, split: Split, splits: list[Split], lengths_of
         )
         if (tokens := _with_limit(config, enough).least_micro_batch_tokens) > config.micro_batch_tokens:
             words += f", with learner.micro_batch_tokens={tokens}"
-        if too_long > len(lengths) / 2:
-            raise UserError(words)
         if split == "eval" or too_long > FEW_SHARE * len(lengths):
             harmful(Harmful.OVERLONG_EPISODES, words, "data.max_prompt_tokens")
         else:

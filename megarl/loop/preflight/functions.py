@@ -1,6 +1,6 @@
 """Tries the user's functions on the first step's prompts, with made-up responses."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -11,7 +11,8 @@ import numpy as np
 from megarl.algorithms.credit import valid_groups
 from megarl.algorithms.custom import custom_function, step_arguments
 from megarl.algorithms.trial import try_objective
-from megarl.config import Config
+from megarl.config import Config, RewardConfig
+from megarl.config.scores import deciding_fix, without_deciding_term
 from megarl.data.chat.tokenizer import policy_tokenizer
 from megarl.data.checked import CheckedData
 from megarl.loop.preflight.services import impatient, unless_down
@@ -116,7 +117,7 @@ def _grade_given(config: Config, additions: list[Addition], tokenizer: Any) -> N
         for (prompt, sample), verdict in zip(given, verdicts, strict=True):
             sample.status, sample.score = verdict.result().status, verdict.result().score
             review.add(prompt, sample)
-        review.check()
+        review.check(max(Counter(id(addition.group) for addition in additions).values()))
 
 
 def _made_up_scores(config: Config, rollout: Rollout, has_reference: bool) -> Offered:
@@ -130,10 +131,13 @@ def _made_up_scores(config: Config, rollout: Rollout, has_reference: bool) -> Of
 
 def _check_filter_has_grades(config: Config, prompts: list[Prompt]) -> None:
     """Built-in filters are refused in these cases; the user's may not depend on all that it takes."""
+    rewards = [task.reward for task in config.trained_tasks.values()]
+    if tied := next((reward for reward in rewards if reward.is_tied), None):
+        _check_needs_no_correct(config, tied)
     if not config.recipe.filter:
         return
     function = custom_function(config.recipe, "filter")
-    if "correct" in function.asks and any(task.reward.correct_at is None for task in config.trained_tasks.values()):
+    if "correct" in function.asks and not tied and any(reward.correct_at is None for reward in rewards):
         why = "reward.correct_at=null makes no response correct"
         harmful(
             Harmful.UNGRADED_FILTER,
@@ -149,6 +153,13 @@ def _check_filter_has_grades(config: Config, prompts: list[Prompt]) -> None:
     ):
         why = "problems without an answer aren't graded"
         harmful(Harmful.UNGRADED_FILTER, f"{function} takes {asked[0]}, but {why}; set data.answer_key", function.key)
+
+
+def _check_needs_no_correct(config: Config, reward: RewardConfig) -> None:
+    for field in config.recipe.functions:
+        if "correct" in (function := custom_function(config.recipe, field)).asks:
+            words = f"{function} takes correct, but {without_deciding_term(reward)}; {deciding_fix(reward)}"
+            harmful(Harmful.UNGRADED_FILTER, words, function.key)
 
 
 def _group(config: Config, prompt: Prompt, place: int) -> SampleGroup:

@@ -3,7 +3,6 @@
 from functools import partial
 
 from megarl.config import Config
-from megarl.config.scores import ambiguity, penalty_decides, raw_threshold
 from megarl.config.tasks import naming
 from megarl.data.loading import Splits
 from megarl.data.tasks import each_task
@@ -15,14 +14,17 @@ from megarl.rewards import needs_rows
 from megarl.rewards.countdown import parse_reference
 from megarl.rewards.references import CHECKED, report_unmatchable
 from megarl.rewards.trial import first_of_each_kind, try_reward
+from megarl.run.early_checks import check_correctness
 from megarl.runtime.messages.harmful import Harmful
 from megarl.runtime.messages.log import ADVICE
-from megarl.runtime.messages.terminal import HarmfulFinding, harmful, note, warn
-from megarl.types import ServiceDown, UserError
+from megarl.runtime.messages.terminal import harmful, note, warn
+from megarl.types import UserError
 
 
 def check_reward(config: Config, command: str, problems: Splits) -> TestedRows:
     """Run all checks of the reward, and return what the tests of code rows have shown."""
+    if command != "sft":
+        check_correctness(config)
     check_ground_truths(config, command, problems)
     tested = check_code_tests(config, command, problems)
     check_reward_calls(config, command, problems)
@@ -34,13 +36,6 @@ def check_ground_truths(config: Config, command: str, problems: Splits) -> None:
     """Check that the built-in rewards can use the ground truths. This runs no code of the user's."""
     if command == "sft":
         return
-    reward = config.reward
-    if doubt := ambiguity(reward) or penalty_decides(reward):
-        if reward.correct_at == 1:  # any other threshold was chosen for this sum
-            raise UserError(doubt)
-        warn(ADVICE, doubt, "reward.correct_term")
-    if words := raw_threshold(reward):
-        note(words, "reward.correct_at")
     graded = _graded(config, problems)
     if "eval" in problems.keys() - graded.keys() or len(graded) < len(problems) and config.learns_from_rewards:
         other = ", or remove data.eval" if command == "train" and not config.learns_from_rewards else ""
@@ -94,17 +89,8 @@ def _try_reward(config: Config, problems: Splits) -> None:
             elif loaded.call:
                 note(f"reward {name} {loaded.call}", "reward.name")
         for split, members in problems.items():
-            tried = partial(try_reward, pool, config.reward.name, f"data.{split}", size=size, steps=config.run.steps)
-            first, *others = first_of_each_kind(members)
-            tried(first)
-            for prompt in others:
-                try:
-                    tried(prompt)
-                except HarmfulFinding, ServiceDown:
-                    raise
-                except UserError as error:
-                    words = f"{error}; make the reward handle such rows, or remove them"
-                    harmful(Harmful.FAILING_REWARD, words, "reward.name")
+            for prompt in first_of_each_kind(members):
+                try_reward(pool, config.reward.name, f"data.{split}", prompt, size, config.run.steps)
 
 
 def _check_countdowns(problems: Splits) -> None:

@@ -9,15 +9,11 @@ from pathlib import Path
 from megarl.config import Config, RewardConfig
 from megarl.monitoring.mlflow_run import check_mlflow
 from megarl.monitoring.wandb_run import check_wandb
-from megarl.run.resume import held_by, keys_of, without_task
+from megarl.run.resume import held_by
 from megarl.runtime.messages.log import ADVICE
-from megarl.runtime.messages.recorded_secrets import with_placeholders
-from megarl.runtime.messages.secrets import check_variables, secrets_in
-from megarl.runtime.messages.terminal import note, warn
+from megarl.runtime.messages.terminal import warn
 from megarl.types import ServiceDown, UserError
 from megarl.workers.services.policy import CHECK_MINUTES
-
-_UNUSED = {"eval": ("run.", "recipe.", "teacher.", "learner.", "data.train"), "sft": ("recipe.", "teacher.")}  # keys
 
 
 @contextmanager
@@ -64,18 +60,6 @@ def check_trackers(config: Config) -> None:
         from megarl.monitoring.prometheus import Exporter
 
         Exporter(run.prometheus_port, run.prometheus_address).close()
-
-
-def check_secrets(config: Config, command: str = "train") -> None:
-    """Raise UserError if the command needs a secret whose variable isn't set. Say how secrets are recorded."""
-    for key, value in keys_of(config).items():
-        if not without_task(key).startswith(_UNUSED.get(command, ())):
-            check_variables(value, key)
-        if secrets_in(value, key) and key.endswith("chat_template_kwargs"):
-            warn(ADVICE, f"{key} holds a secret, which the prompts in samples and reports show; exports lack it", key)
-    names = with_placeholders(config.model_dump(mode="json"))[1]
-    if unset := [name for name in names if name not in os.environ]:
-        note(f"the run's config.yaml gets variables in place of secrets; to use that file, export {', '.join(unset)}")
 
 
 def _has_begun(config: Config) -> bool:

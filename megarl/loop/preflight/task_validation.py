@@ -19,6 +19,7 @@ from megarl.environments.verifiers.adapter import COLUMN
 from megarl.plugins.loader import terms
 from megarl.rewards.pool import Verdict
 from megarl.rewards.trial import CHECKER, cause_of, check_tests, fix_for, try_programs
+from megarl.runtime.chance import FALSE_ALARM, shows_more_than
 from megarl.runtime.messages.harmful import Harmful
 from megarl.runtime.messages.log import ADVICE, CORRECTED
 from megarl.runtime.messages.terminal import harmful, note, warn
@@ -27,6 +28,7 @@ from megarl.types import Prompt, RewardStatus, UserError
 HARBOR_SAMPLE = 4  # tasks of each source; each takes two containers
 _NOT_FOUND = (": command not found", ": not found")  # as bash and sh report a missing program
 _MOST_FAULTY_TESTS = {"train": 1 / 3, "eval": 1 / 20}  # share of the rows
+_ODD_SHARE = 0.1  # of a healthy source's rows may have faulty tests or solutions
 # Returns the verdict, by place, on an empty attempt at each prompt, or with True on each solution that exists.
 Attempts = Callable[[dict[int, Prompt], bool], dict[int, Verdict]]
 
@@ -169,13 +171,14 @@ def _unusable_rows(
     where = f"data.{split}"
     sources, importers, with_checker = check_tests(where, (problem.as_prompt() for problem in problems), code.tests_key)
     unusable = dict.fromkeys(with_checker, f"right outputs may differ, and reward.name=code doesn't run {CHECKER}")
+    chance = FALSE_ALARM / (2 * max(len(sources), 1))  # for each source of both splits
     for source, places in sources.items() if code.check_rows else ():
         sample = _sample(places, code.check_rows)
         tried = sample | {*importers}.intersection(places)
         result = validate(problems, tried, attempts)
         tested.add_faults(split, problems, result)
         counts = f"reward.name=code on {len(tried)} of {len(places)} rows of {source} ({where}): {result}"
-        _report_sample(counts, problems, result.faults, sample)
+        _report_sample(counts, problems, result.faults, sample, len(places), chance)
         unusable |= result.broken | result.vacuous
         if result.vacuous or split == "eval":
             others = validate(problems, {*places} - tried, attempts, with_solutions=False)
@@ -184,15 +187,22 @@ def _unusable_rows(
     return dict(sorted(unusable.items()))
 
 
-def _report_sample(counts: str, problems: Problems, faults: dict[int, str], sample: set[int]) -> None:
-    """Show the counts of a source's sample with its commonest fault. Raises HarmfulFinding if most of it is faulty."""
+def _report_sample(
+    counts: str, problems: Problems, faults: dict[int, str], sample: set[int], rows: int, chance: float
+) -> None:
+    """Show the counts of a source's sample with its commonest fault.
+
+    It is harmful if most of the sample is faulty, and a healthy source of so many `rows` has less than this `chance`.
+    """
     if not faults:
         note(counts, "reward.code")
         return
     ((cause, count),) = Counter(faults.values()).most_common(1)
     first = problems[min(place for place in faults if faults[place] == cause)].id
     message = f"{counts}. Commonest cause ({count}, first in {first}): {cause}; {fix_for(cause)}"
-    if len(faults.keys() & sample) > len(sample) / 2:
+    faulty = len(faults.keys() & sample)
+    is_certain = len(sample) == rows or shows_more_than(_ODD_SHARE, faulty, len(sample), chance)
+    if faulty > len(sample) / 2 and is_certain:
         harmful(Harmful.FAULTY_TESTS, message, "reward.code")
     else:
         warn(ADVICE, message, "reward.code")

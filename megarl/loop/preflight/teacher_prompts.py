@@ -8,6 +8,7 @@ from megarl.config import Config
 from megarl.data.problems import Problem
 from megarl.data.prompts import PromptSet
 from megarl.rollout.teacher.prompts import KEY, TeacherPrompts
+from megarl.runtime.chance import shows_more_than
 from megarl.runtime.messages.harmful import Harmful
 from megarl.runtime.messages.terminal import harmful, note, shortened
 from megarl.types import Prompt, UserError
@@ -42,7 +43,8 @@ def check_teacher_template(config: Config, prompts: PromptSet, problems: Iterabl
     note(f"{share:.0%} of {len(tried)} training rows have a teacher prompt, such as {example}", KEY)
     limit, lengths = config.max_teacher_prompt_tokens, [*map(len, token_ids)]
     overlong = sum(length > limit for length in lengths)
-    if overlong > MOST_OVERLONG * len(lengths):
+    is_certain = len(prompts.prompts) <= TRIED_ROWS or shows_more_than(MOST_OVERLONG, overlong, len(lengths))
+    if overlong > MOST_OVERLONG * len(lengths) and is_certain:
         harmful(
             Harmful.DROPPED_PROMPTS,
             f"{overlong} of {len(lengths)} teacher prompts are longer than {limit} tokens, so their samples would get "

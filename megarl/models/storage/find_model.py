@@ -1,6 +1,7 @@
 """Find the model that a path or a name refers to, and provide it as a Hugging Face folder."""
 
 import os
+import shlex
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -40,9 +41,21 @@ def model_folder(path: str, key: str = "model.path=", *, weights: bool = True) -
     if not (Path(path) / "config.json").is_file() and _has_checkpoints(padded(Path(path))):
         raise UserError(
             f"{key}{path} holds Megatron checkpoints; continue from them with run.init_from={path} and that run's "
-            f"model.path, or name the output of `megarl convert to-hf {path} MODEL`"
+            f"model.path, or name the output of `megarl convert to-hf {shlex.quote(str(path))} MODEL`"
         )
     return path
+
+
+def check_is_model_folder(path: str | Path) -> None:
+    """Raise UserError if there is no such folder."""
+    folder = Path(path)
+    if not folder.is_dir():
+        is_name = len(folder.parts) == 2 and folder.parts[0] != "models" and not folder.parent.exists()  # a hub name
+        download_it = shlex.join(["hf", "download", str(path), "--local-dir", f"models/{folder.name}"])
+        get = f"; {download_it} gets it" if is_name else ""
+        raise UserError(
+            f"model.path={path} is not a folder; expected a Hugging Face model folder (config.json, *.safetensors){get}"
+        )
 
 
 def is_adapter(folder: str | Path) -> bool:

@@ -32,7 +32,11 @@ class Checklist:
 
     @property
     def refuses(self) -> bool:
-        return bool(self._errors or self._harmful)
+        return bool(self._errors or self.harmful)
+
+    @property
+    def has_errors(self) -> bool:
+        return bool(self._errors)
 
     @contextmanager
     def check(self) -> Iterator[Outcome]:
@@ -59,7 +63,7 @@ class Checklist:
 
     def refuse(self) -> None:
         """Raise UserError with a line for each error and harmful finding, if there is any."""
-        harmful = self._harmful
+        harmful = self.harmful
         errors = [*dict.fromkeys(map(str, self._errors))]
         if len(errors) == 1 and not harmful:
             raise self._errors[0]  # its type may tell the command how to word it
@@ -77,5 +81,5 @@ class Checklist:
             raise HarmfulFinding("\n".join(lines))
 
     @property
-    def _harmful(self) -> list[Finding]:
+    def harmful(self) -> list[Finding]:
         return [finding for finding in self.findings if finding.name]
