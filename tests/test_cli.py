@@ -389,4 +389,4 @@ SHIPPED = [line[1:] for file in CONFIGS.values() for line in file.read_text().sp
 def test_the_commands_above_shipped_configs_can_be_pasted(line):
     _, command, *arguments = shlex.split(line, comments=True)
     if not isinstance(COMMANDS[command].run, str):
-        apply_overrides({}, _parse([command, *arguments]).overrides)
+        apply_overrides({}, getattr(_parse([command, *arguments]), "overrides", []))

@@ -2,14 +2,7 @@
 
 import sys
 
-from megarl.runtime.storage.private_inputs import tracking_inputs
-from megarl.types import UserError
-
-try:
-    from megarl.commands.convert import main
-except UserError as error:  # a library that can't work
-    sys.exit(f"convert_checkpoint: error: {error}")
+from megarl.cli import main
 
 if __name__ == "__main__":
-    with tracking_inputs():
-        main()
+    main(["convert", *sys.argv[1:]])

@@ -2,21 +2,17 @@
 
 import argparse
 import os
-import sys
-
-import torch
+import subprocess
+from contextlib import closing
 
 from megarl.commands.help import HelpFormatter
+from megarl.commands.loading import load_libraries
 from megarl.config import LearnerConfig
-from megarl.data.chat.tiktoken_model import convert_tokenizer
-from megarl.learner.conversion.convert import PRECISIONS, certificate_of, convert
-from megarl.learner.mesh import Mesh
-from megarl.models.storage.dequantize import dequantize
 from megarl.models.storage.hub import download, is_hub_id
-from megarl.runtime.files import NotWritten, path
+from megarl.runtime.distributed.rank import end_with_parent
+from megarl.runtime.files import path
 from megarl.runtime.processes import python_command, python_path
 from megarl.runtime.storage.outputs import check_new_folder
-from megarl.types import UserError
 
 EXAMPLES = """\
 A Megatron checkpoint loads at any tensor- and pipeline-parallel size. Its folder hf/ holds the configuration and the
@@ -40,15 +36,8 @@ example:
 """
 
 
-def main(arguments: list[str] | None = None, name: str = "convert_checkpoint") -> None:
-    """Run the command. Its error messages begin with `name`."""
-    parser = argparse.ArgumentParser(
-        prog=name,
-        description=__doc__,
-        epilog=EXAMPLES,
-        formatter_class=HelpFormatter,
-    )
-    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    commands = parser.add_subparsers(dest="conversion", required=True, metavar="COMMAND")
     for direction, source, text in (
         ("to-megatron", "HF_FOLDER", "write HF_FOLDER, a Hugging Face model, as a Megatron distributed checkpoint"),
         ("to-hf", "CHECKPOINT", "write CHECKPOINT, or the latest one of a run folder, as a Hugging Face model"),
@@ -62,7 +51,7 @@ def main(arguments: list[str] | None = None, name: str = "convert_checkpoint") -
         )
         command.add_argument("source", type=path, metavar=source)
         command.add_argument("out", type=path, metavar="OUT", help="output folder, written atomically")
-        command.add_argument("--dtype", choices=PRECISIONS.values(), help="precision to write (default: as stored)")
+        command.add_argument("--dtype", choices=("bf16", "fp32"), help="precision to write (default: as stored)")
         if direction == "to-hf":
             text = "the model that a LoRA checkpoint's adapters are merged into (default: the run's model.path)"
             command.add_argument("--base-model", type=path, metavar="FOLDER", help=text)
@@ -76,25 +65,50 @@ def main(arguments: list[str] | None = None, name: str = "convert_checkpoint") -
     command = commands.add_parser("tokenizer", help=text, description=text, formatter_class=HelpFormatter)
     command.add_argument("source", type=path, metavar="HF_FOLDER", help="changed in place; its code is not run")
     parser.set_defaults(base_model=None)
-    options = parser.parse_args(arguments)
-    if torch.cuda.is_available():  # the model may be larger than a GPU
-        again = python_command("megarl.cli", "convert", *(sys.argv[1:] if arguments is None else arguments))
-        os.execve(again[0], again, os.environ | python_path() | {"CUDA_VISIBLE_DEVICES": ""})  # signals reach it
-    try:
-        if options.command == "tokenizer":
-            print(convert_tokenizer(options.source))
-            return
-        if options.command != "to-hf" and is_hub_id(str(options.source)):
-            check_new_folder(options.out)
-            options.source = download(str(options.source), "")
-        if options.command == "dequantize":
-            print(dequantize(options.source, options.out))
-            return
-        mesh = Mesh(LearnerConfig(world_size=1))
-        print(convert(options.command, options.source, options.out, options.dtype, mesh, True, options.base_model))
-        print(f"read back and compared with the original: {certificate_of(options.out)}")
-        mesh.close()
-    except (UserError, NotWritten, OSError) as error:
-        for line in str(error).splitlines():
-            print(f"{name}: error: {line}", file=sys.stderr)
-        sys.exit(2)
+
+
+def run(options: argparse.Namespace) -> None:
+    """Run the conversion that the command line asks for."""
+    load_libraries("convert", "reading the model")
+    import torch
+
+    if options.conversion == "tokenizer":
+        from megarl.data.chat.tiktoken_model import convert_tokenizer
+
+        print(convert_tokenizer(options.source))
+    elif torch.cuda.is_available():  # the model may be larger than a GPU
+        _run_without_gpus(options.arguments)
+    else:
+        _convert(options)
+
+
+def _convert(options: argparse.Namespace) -> None:
+    from megarl.learner.conversion.convert import certificate_of, convert
+    from megarl.learner.mesh import Mesh
+    from megarl.models.storage.dequantize import dequantize
+
+    source = options.source
+    if options.conversion != "to-hf" and is_hub_id(str(source)):
+        check_new_folder(options.out)
+        source = download(str(source), "")
+    if options.conversion == "dequantize":
+        print(dequantize(source, options.out))
+        return
+    with closing(Mesh(LearnerConfig(world_size=1))) as mesh:
+        print(convert(options.conversion, source, options.out, options.dtype, mesh, True, options.base_model))
+    print(f"read back and compared with the original: {certificate_of(options.out)}")
+
+
+def _run_without_gpus(arguments: list[str]) -> None:
+    """Run the command in another process. Raises SystemExit if it has reported an error."""
+    variables = os.environ | python_path() | {"CUDA_VISIBLE_DEVICES": ""}
+    command = python_command("megarl.cli", *arguments)
+    with subprocess.Popen(command, env=variables, preexec_fn=end_with_parent, start_new_session=True) as child:
+        try:
+            status = child.wait()
+        except KeyboardInterrupt:
+            child.terminate()  # which removes what it has written
+            child.wait()
+            raise
+    if status:
+        raise SystemExit(status if status > 0 else 128 - status)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from megarl.commands import convert
 from megarl.commands.loading import announce, load_libraries
 from megarl.commands.selection import add_selection
 from megarl.config import Config, load_config
@@ -381,8 +382,12 @@ COMMANDS = {
     ),
     "convert": Command(
         "convert to or from a Megatron checkpoint, or dequantize a model",
-        "megarl.commands.convert",
-        activity="reading the model",
+        convert.run,
+        convert.add_arguments,
+        (
+            "megarl convert to-megatron models/qwen2.5-0.5b checkpoints/qwen2.5-0.5b",
+            "megarl convert to-hf runs/x exported",
+        ),
     ),
     "diff": Command(
         "locate a log-prob mismatch between engine, learner and transformers, down to the layer",

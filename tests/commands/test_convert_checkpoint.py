@@ -9,6 +9,8 @@ import torch
 from safetensors.torch import load_file, save_file
 from tiny_models import make_model
 
+from megarl.cli import _parse
+
 pytestmark = pytest.mark.processes
 
 HERE = Path(__file__).parent
@@ -228,7 +230,7 @@ def test_a_mistake_is_one_line_and_leaves_nothing_behind(qwen2, tmp_path):
     done = run_tool("to-megatron", source, tmp_path / "out" / "checkpoint")
     assert done.returncode == 2
     assert done.stderr == (
-        f"megarl convert: error: {source} does not fit its config.json (correct that, or save the model again with "
+        f"megarl: error: {source} does not fit its config.json (correct that, or save the model again with "
         "transformers); it has unknown tensors: model.extra.weight\n"
     )
     assert list((tmp_path / "out").iterdir()) == []
@@ -241,3 +243,13 @@ def test_what_does_not_convert_is_refused_by_name(said, mistakes, megatron, qwen
         assert len(answer.splitlines()) == 1, answer
     assert said["occupied"] == f"refused: {qwen2} exists and is not an empty folder; name another"
     assert not (megatron[0] / "mistake").exists()
+
+
+@pytest.mark.full
+def test_beside_a_gpu_another_process_converts_and_the_caller_goes_on(qwen2, tmp_path, monkeypatch):
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    arguments = _parse(["convert", "to-megatron", str(qwen2), str(tmp_path / "out")])
+    arguments.execute(arguments)
+    assert (tmp_path / "out/hf/config.json").is_file()
+    with pytest.raises(SystemExit, match="2"):
+        arguments.execute(arguments)

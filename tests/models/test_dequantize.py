@@ -191,21 +191,21 @@ def test_memory_holds_one_file_and_one_tensor(qwen3_moe, tmp_path, monkeypatch):
 
 
 def test_training_on_a_quantized_folder_names_a_command_that_works(qwen2, tmp_path, monkeypatch, capsys):
-    from megarl.commands.convert import main
+    from megarl.cli import main
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)  # else the command replaces this process
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)  # else another process converts
     source = write(tmp_path / "my fp8", qwen2, BLOCKS, in_fp8(qwen2)[0])
     before = contents(source)
     with pytest.raises(UserError, match=r"my fp8 is quantized \(FP8\); run `megarl convert dequantize ") as raised:
         read_hf_config(source)
-    arguments = shlex.split(str(raised.value).split("`")[1])[2:]
+    arguments = shlex.split(str(raised.value).split("`")[1])[1:]
     main(arguments)
     assert read_hf_config(out := tmp_path / "models/my fp8-bf16").model_type == "qwen2"
     written = contents(out)
     for taken in (out, source):
         with pytest.raises(SystemExit, match="2"):
-            main([*arguments[:2], str(taken)])
+            main([*arguments[:3], str(taken)])
         assert "exists and is not an empty folder" in capsys.readouterr().err
     assert contents(source) == before and contents(out) == written
 
