@@ -42,9 +42,9 @@ def step_flops(config: Config, sizes: Sizes, metrics: Metrics) -> tuple[float, f
     tokens = metrics.get("tokens/gradient", metrics.get("tokens/pass"))
     if tokens is None:
         return None
-    recipe, epochs, updates = config.recipe, config.schedule.epochs, config.updates_per_step
-    update = epochs * (2 if config.learner.lora else 3)
-    passes = update + recipe.scored_share(updates, epochs)
+    recipe = config.recipe
+    update = config.schedule.epochs * (2 if config.learner.lora else 3)
+    passes = update + config.scored_share
     if recipe.needs_critic:
         passes += 1 + update
     learner = passes * sizes.active + recipe.needs_reference * sizes.reference

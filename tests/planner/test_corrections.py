@@ -5,9 +5,10 @@ from test_step_time import loaded, parts
 
 from megarl.planner.activations import activations
 from megarl.planner.disk import journal_bytes
+from megarl.planner.gpus import GPUS
 from megarl.planner.host_memory import host_gib
 from megarl.planner.memory import budget
-from megarl.planner.step_time import SCATTER, Lengths
+from megarl.planner.step_time import SCATTER, Lengths, compute_seconds
 from megarl.runtime.memory import GIB
 
 STEP = ["recipe=grpo", "run.track_kl=false", "schedule.prompts_per_step=64", "schedule.samples_per_prompt=8"]
@@ -24,6 +25,17 @@ def test_only_the_mini_batches_after_the_first_are_scored_unless_the_recipe_need
     assert whole > 0 and scoring("schedule.minibatch_prompts=16", "recipe.mismatch=token_tis") == pytest.approx(
         0.75 * whole
     )
+
+
+@pytest.mark.parametrize("recipe", ["grpo", "rloo"])
+def test_replaying_the_learners_routes_scores_every_mini_batch(tmp_path, recipe):
+    def scoring(override):
+        settings = [*STEP, f"recipe={recipe}", "schedule.minibatch_prompts=16", "rollout.routing_replay=false"]
+        config, arch = loaded("qwen3_30b_a3b", tmp_path, *settings, "learner.share_prompts=false", override)
+        gpus = config.learner.world_size
+        return compute_seconds(config, arch, budget(config, arch, gpus, gpus, 79), gpus, GPUS["h100"])["scoring"]
+
+    assert scoring("learner.replay_routes=true") == scoring("recipe.rejection=geometric") > 0
 
 
 def test_top_log_probs_take_time_on_their_way_to_the_ranks(tmp_path):
