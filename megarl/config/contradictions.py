@@ -287,7 +287,7 @@ def _stale(config: Sections) -> Iterator[str]:
             f"schedule.partial_rollouts={partial} is for rollout.weight_update=drain, and has no effect with {update}; "
             "use drain, or partial_rollouts=null"
         )
-    if not behind or recipe.objective == "dpo":  # DPO learns from any policy's samples
+    if not behind or recipe.objective == "dpo" or recipe.score_centering:  # these learn from any policy's samples
         return
     if not recipe.off_policy_fields and schedule.epochs > 1:
         yield (

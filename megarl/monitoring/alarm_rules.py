@@ -155,7 +155,8 @@ def _correction(run: Run) -> str:
             f"probabilities; to remove that mismatch, set rollout.top_p=1 rollout.top_k=0 {_STAGE}."
         )
     given: dict[str, Any] = {field: run.settings.get(f"recipe.{field}") for field in RecipeFields.model_fields}
-    recipe = RecipeFields.model_construct(**{key: value for key, value in given.items() if type(value) in (str, float)})
+    plain_values = {key: value for key, value in given.items() if type(value) in (str, float, bool)}
+    recipe = RecipeFields.model_construct(**plain_values)
     overrides = [*mismatch_correction(recipe).split(), "recipe.rejection=none"]
     present = {f"recipe.{field}={getattr(recipe, field)}" for field in ("mismatch", "rejection")}
     missing = [override for override in dict.fromkeys(overrides) if override not in present]

@@ -35,3 +35,12 @@ def test_an_advised_correction_keeps_the_gradient_and_the_clip(recipe, wanted):
         assert (corrected.clip_low, corrected.clip_high) == (plain.clip_low, plain.clip_high)
         # A response's mean ratio is within about the KL of 1.
         torch.testing.assert_close(gradient_weights(corrected, 2.4e-3), gradient_weights(plain, 0), rtol=0.01, atol=0)
+
+
+@pytest.mark.parametrize("wanted", [STALE, FP8], ids=["stale", "fp8"])
+@pytest.mark.parametrize("recipe", ["grpo", "gspo", "rloo"])
+def test_score_centering_is_a_correction_by_itself(recipe, wanted):
+    overrides = [f"recipe={recipe}", "schedule.epochs=2", *wanted]
+    with pytest.raises(UserError):
+        load_config("qwen3_30b_a3b", overrides)
+    assert load_config("qwen3_30b_a3b", [*overrides, "recipe.score_centering=true"]).recipe.mismatch == "none"

@@ -109,6 +109,7 @@ CENTERED = [
     "hook=under_original,correction=rejection,updates=mini_batches,layout=DP,sampling=stop_strings,seed=2",
     "recipe=no_ratio,sampling=truncated,lora=on,layout=TP,interruption=SIGKILL_in_rollout,seed=3",
     "precision=bf16,boundary=speculation,sampling=masked,updates=mini_batches,device=gpu,seed=4",
+    "staleness=carry_over,updates=epochs,seed=5",
 ]
 SAMPLE += [
     pytest.param(f"centering=on,{levels}", marks=pytest.mark.full, id=f"centered {i}")
