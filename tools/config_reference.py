@@ -24,7 +24,7 @@ A config is a YAML file of these sections; `section.key=value` on the command li
 of it is checked before anything starts, and a mistake is one line that names the key and what would be legal. The run
 folder's `config.yaml` holds every key with its value.
 
-The file is YAML 1.2: numbers are decimal, and `no` is a text.
+The file is YAML 1.2: numbers are decimal, and `no` is a text. Anchors and the merge key `<<` work.
 
 Keys marked ↻ may change when a run is [resumed](runs.md).
 Only [`megarl study`](studies.md) reads the section `study`.
