@@ -205,7 +205,8 @@ def test_an_ending_saves_and_logs_its_cause_and_a_resume_gives_the_undisturbed_w
     assert ("which is saved" in log or "the step is saved" in log) == bool(ending.saved)
     assert not ending.signals or "alarm" not in log
     if ending.saved:
-        train(config, "run", *overrides, "--resume", command=name, folder=tmp_path)
+        patience = ["run.stall_minutes=50", "rollout.stall_seconds=300"] if stall else []
+        train(config, "run", *overrides, *patience, "--resume", command=name, folder=tmp_path)
         if ending.setting != "episodes":  # whose batches depend on timing
             weights = "model.safetensors"
             assert (tmp_path / "run/hf" / weights).read_bytes() == (undisturbed(ending.setting) / weights).read_bytes()

@@ -20,6 +20,7 @@ from megarl.runtime.storage.formats import migrate_config
 from megarl.types import UserError
 
 PIPELINE = "learner.pipeline_model_parallel_size=2"
+NO_PIPELINE = "learner.pipeline_model_parallel_size=1"
 CONFIG = """
 run: {dir: run, steps: 4, export: true}
 model: {path: base, precision: fp32}
@@ -75,7 +76,12 @@ def test_a_run_of_an_earlier_release_gains_no_rows(tokens):
 @pytest.mark.parametrize(
     ("tokens", "matrices", "ranks", "later"),
     [
-        (False, (EMBEDDING, HEAD), 2, ["learner.tensor_model_parallel_size=2", "learner.sequence_parallel=true"]),
+        (
+            False,
+            (EMBEDDING, HEAD),
+            2,
+            [NO_PIPELINE, "learner.tensor_model_parallel_size=2", "learner.sequence_parallel=true"],
+        ),
         (True, (EMBEDDING,), 4, [PIPELINE]),
     ],
     ids=["untied", "tied"],
