@@ -35,18 +35,13 @@ from megarl.models.architecture import Architecture  # noqa: E402
 from megarl.planner.drafts import Drafter  # noqa: E402
 from megarl.planner.engine_rates import engine_rates  # noqa: E402
 from megarl.planner.memory import planned_architecture  # noqa: E402
-from megarl.planner.search import Layout, layouts, planned_budget, ranked, with_engines  # noqa: E402
+from megarl.planner.search import Layout, layouts, planned_budget, ranked, with_engines, with_planned_sizes  # noqa: E402
 from megarl.planner.speed_search import SpeedSearch  # noqa: E402
 from megarl.planner.speed_settings import Effect  # noqa: E402
 from megarl.planner.step_time import Lengths, compute_seconds  # noqa: E402
 from megarl.planner.sync_time import sync_seconds  # noqa: E402
 
 ALL = {"7b": WORKLOADS["7b"]} | SIMULATED | LONG_WORKLOADS | LARGEST_WORKLOADS
-# The settings that the shipped configs had in release 970f1acd, where they differ today. Gains are over these.
-RELEASED = {
-    "qwen2_5_math_7b": ("rollout.gpu_memory_utilization=0.4",),
-    "qwen3_32b": ("learner.offload=none", "rollout.gpu_memory_utilization=0.52"),
-}
 WARM_UP = MEASURED = 2  # steps with staleness; an on-policy run has one
 
 
@@ -106,10 +101,9 @@ def compare(name: str, folder: Path, margin: float, file: Path) -> dict[str, dic
     workload, results = ALL[name], {}
     (folder / "config.json").write_text(json.dumps(MODELS[workload.config][1]))
     settings, arch = [f"model.path={folder}", *workload.settings], planned_architecture(str(folder))
-    config = load_config(workload.config, settings)
+    config = with_planned_sizes(load_config(workload.config, settings), arch, H100)
     simulator, gpus = Simulator(name, config, arch, file), config.learner.world_size
     shipped = simulator.step(config)
-    released = simulator.step(load_config(workload.config, [*RELEASED.get(workload.config, ()), *settings]))
     drafter = write_config(folder / "drafter", like_deepseeks(workload.config, max_position_embeddings=2**17))
     for suffix, more in {"": [], ", drafter": [f"rollout.drafter={drafter}"]}.items():
         config = load_config(workload.config, [*settings, *more])
@@ -125,8 +119,9 @@ def compare(name: str, folder: Path, margin: float, file: Path) -> dict[str, dic
             }
             seconds = simulator.step(chosen.layout.config)
             best = min(best, seconds, *(simulator.step(layout.config) for layout in near.values()))
-            figures = {"gain": released / seconds, "over_shipped": shipped / seconds, "over_best": seconds / best}
-            results[line + suffix] = figures | {
+            results[line + suffix] = {
+                "gain": shipped / seconds,
+                "over_best": seconds / best,
                 "rivals": len(near),
                 "planned_over_simulated": chosen.layout.step / seconds,
             }
