@@ -53,7 +53,9 @@ def regrade(config: Config, folder: Path, steps: range | None, kinds: Sequence[s
         if len({*map(len, evaluation)}) > 1:  # a crash has cut the last problem short
             evaluation = [group for group in evaluation if len(group) == len(evaluation[0])]
         if evaluation:
-            console.print(_write_evaluation(config, folder, evaluation, partial).table())
+            summary = _write_evaluation(config, folder, evaluation, partial)
+            console.print(summary.table())
+            remarks += summary.remarks()
     if regrader.kept:
         remarks.append(f"{regrader.kept} episodes keep their verdicts: their release didn't store the reward's input")
     for line in [*remarks, *changes.lines(), f"all changes: {out / CHANGED}"]:

@@ -10,9 +10,11 @@ from rich.text import Text
 
 from megarl.config import Config
 from megarl.config.rollout import used_temperature
-from megarl.monitoring.pass_at_k import Estimate, Interval, estimate, majority_estimate, mean_estimate, reported_ks
+from megarl.monitoring.pass_at_k import Estimate, Interval, mean_estimates, reported_ks, set_estimates
 from megarl.monitoring.scores import part_means
-from megarl.samples.table import StoredGroup, by_set
+from megarl.rewards.tally import count_abstentions, tally
+from megarl.samples.figures import ABSTENTIONS, MISSING, left_out
+from megarl.samples.table import StoredGroup, by_set, problem_identity
 from megarl.types import RewardStatus
 
 Results = dict[str, tuple[dict[str, Estimate], dict[str, Any]]]  # set -> (metric -> estimate, further numbers)
@@ -20,14 +22,15 @@ Results = dict[str, tuple[dict[str, Estimate], dict[str, Any]]]  # set -> (metri
 
 def results(groups: Sequence[StoredGroup], only_scored: Collection[str] = ()) -> Results:
     """Return the results of each set; with several, `mean` comes last. `only_scored`: tasks without correctness."""
-    of_sets = {name: (_estimates(members, only_scored), _details(members)) for name, members in by_set(groups).items()}
+    of_sets = Results()
+    for name, members in by_set(groups).items():
+        estimates = _estimates(members, only_scored)
+        of_sets[name] = estimates, _details(members, bool(estimates))
     if len(of_sets) > 1:
-        judged = [estimates for estimates, _ in of_sets.values() if estimates]
-        shared = [metric for metric in next(iter(judged), ()) if all(metric in estimates for estimates in judged)]
-        means = {metric: mean_estimate([estimates[metric] for estimates in judged]) for metric in shared}
         scores = [details["score"] for _, details in of_sets.values()]
-        score = None if None in scores else fmean(scores)
-        of_sets["mean"] = (means, {"problems": len(groups), "score": score})
+        totals = {name: sum(details[name] for _, details in of_sets.values()) for name in (MISSING, ABSTENTIONS)}
+        details = {"problems": len(groups), "score": None if None in scores else fmean(scores), **totals}
+        of_sets["mean"] = mean_estimates([estimates for estimates, _ in of_sets.values()]), details
     return of_sets
 
 
@@ -42,17 +45,12 @@ def metric_estimates(groups: Sequence[StoredGroup]) -> dict[str, Estimate]:
 
 
 def _estimates(groups: list[StoredGroup], only_scored: Collection[str]) -> dict[str, Estimate]:
-    statuses = {row.status for group in groups for row in group}
-    if RewardStatus.SCORED in statuses or (groups[0][0].task or "") in only_scored:
+    if (groups[0][0].task or "") in only_scored:
         return {}
-    n, correct = len(groups[0]), [sum(row.correct for row in group) for group in groups]
-    estimates = {f"avg@{n}": estimate(correct, n, 1)} | {f"pass@{k}": estimate(correct, n, k) for k in reported_ks(n)}
-    if majority := majority_estimate(groups):
-        estimates[f"maj@{n}"] = majority
-    return estimates
+    return set_estimates(groups, reported_ks(len(groups[0])), [problem_identity(group[0]) for group in groups])
 
 
-def _details(groups: list[StoredGroup]) -> dict[str, Any]:
+def _details(groups: list[StoredGroup], has_correctness: bool) -> dict[str, Any]:
     rows = [row for group in groups for row in group]
     statuses, parts = Counter(row.status for row in rows), part_means(row.parts or {} for row in rows)
     rewards = [row.reward for row in rows if row.reward is not None]
@@ -62,6 +60,8 @@ def _details(groups: list[StoredGroup]) -> dict[str, Any]:
         **{f"part/{name.replace(':', '.')}": value for name, value in parts.items()},
         "response_tokens": fmean(row.tokens for row in rows),
         **{f"{status}": statuses[status] for status in RewardStatus},
+        MISSING: tally(rows).missing,
+        ABSTENTIONS: count_abstentions(rows, has_correctness),
     }
 
 
@@ -107,8 +107,8 @@ class Summary:
 
     def _further_lines(self, accuracy: Estimate | None, details: dict[str, Any]) -> Iterator[tuple[str, ...]]:
         score, parts = details["score"], [key for key in details if key.startswith("part/")]
-        if score is not None and (not accuracy or abs(score - accuracy.value) > 1e-9 or parts):
-            yield "mean score", f"{score:.3f}"
+        if score is not None and (not accuracy or abs(score - (accuracy.value or 0)) > 1e-9 or parts):
+            yield "mean score", f"{score:.3f}" + (" (incomplete)" if details[MISSING] else "")
         for key in parts:
             yield key.removeprefix("part/"), f"{details[key]:.3f}"
         for status in RewardStatus:
@@ -118,20 +118,19 @@ class Summary:
 
     def remarks(self) -> Iterator[str]:
         for name, (_, details) in self._sets.items():
-            statuses = [status for status in RewardStatus if not status.is_verdict and details.get(status)]
-            if undecided := sum(details[status] for status in statuses):
-                yield (
-                    f"{undecided} samples of {name} have no verdict ({', '.join(statuses)}); they count as incorrect, "
-                    f"so its avg@{self._n} could be up to {undecided / (details['problems'] * self._n):.3f} higher"
-                )
+            if name != "mean" and (counts := left_out(details[MISSING], details[ABSTENTIONS])):
+                again = "; megarl eval --responses grades them again" if details[MISSING] else ""
+                yield f"the results of {name} leave out samples without a verdict ({counts}){again}"
 
 
-def _as_json(value: Estimate) -> dict[str, Any]:
-    return {"value": value.value, "over_problems": value.over_problems, "over_samples": value.over_samples}
+def _as_json(estimate: Estimate) -> dict[str, Any]:
+    intervals = {"over_problems": estimate.over_problems, "over_samples": estimate.over_samples}
+    possible = {} if estimate.is_exact else {"min": estimate.minimum, "max": estimate.maximum}
+    return {"value": estimate.value, **possible, **intervals}
 
 
 def _numbers(value: Estimate) -> tuple[str, str, str]:
     def shown(interval: Interval | None) -> str:
         return "{:.3f} - {:.3f}".format(*interval) if interval else "-"
 
-    return f"{value.value:.3f}", shown(value.over_problems), shown(value.over_samples)
+    return str(value), shown(value.over_problems), shown(value.over_samples)

@@ -13,13 +13,15 @@ from megarl.algorithms.reductions import Ranks, Sums
 from megarl.batches.batching import Plan, Update
 from megarl.batches.samples import SelectedSamples
 from megarl.config.evaluation_sets import set_name
-from megarl.monitoring.pass_at_k import majority_estimate, pass_at_k
+from megarl.monitoring.pass_at_k import Estimates, mean_estimates, set_estimates
 from megarl.monitoring.reward_alarms import is_alarming
-from megarl.monitoring.scores import part_means, pass_rates, score_metrics, split_metrics
+from megarl.monitoring.scores import left_out_counts, part_means, pass_rates, score_metrics, split_metrics
 from megarl.ops.rules import LOG_RATIO_LIMIT
 from megarl.recipes.clips import CLIP_BOUNDS, CLIP_RULES
 from megarl.recipes.recipe import Recipe
+from megarl.rewards.tally import tally
 from megarl.sample_endings import Ending, ending_of
+from megarl.samples.figures import ABSTENTIONS, MISSING
 from megarl.types import Metrics, RewardStatus, Rollout, Sample, SampleGroup
 
 
@@ -36,14 +38,6 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
     tokens = sum(map(len, versions))
     logprob = sum(float(sample.rollout_logprobs.sum()) for sample in samples)
     sampled_tokens = sum(sample.sampled_tokens for sample in samples)
-    sources = sorted({group.prompt.source for group in groups if group.has_correctness})
-    names = [set_name(source) for source in sources]
-    names = names if len(set(names)) == len(names) else sources
-    of_sources = {
-        f"reward/pass_rate/{name}": float(pass_rates([g for g in groups if g.prompt.source == source]).mean())
-        for name, source in zip(names, sources, strict=True)
-        if len(sources) > 1
-    }
     logged = defaultdict[str, list[float]](list)
     for sample in samples:
         for name, value in sample.extra.items():
@@ -52,11 +46,11 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
     return {
         **({"reward/mean": scores.pop("score")} if "score" in scores else {}),
         **(_correctness(right) if len(right) else {}),
-        **of_sources,
+        **_pass_rates_of_sources(groups),
         **{f"reward/{name}": value for name, value in scores.items()},
         **split_metrics(groups),
         **{name: float(np.mean(logged[name])) for name in sorted(logged)},
-        "groups/zero_variance": float(np.mean([len({s.reward for s in g.drawn if s.has_score}) < 2 for g in groups])),
+        **_zero_variance(groups),
         "samples/generated": len(samples) + len(others),
         "tokens/generated": sampled_tokens + sum(sample.sampled_tokens for sample in others),
         "samples/kept": int((plan.responses > 0).sum()),
@@ -71,6 +65,7 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
         "response/entropy": -logprob / max(sampled_tokens, 1),
         "response/truncated": float(np.mean([sample.truncated for sample in samples])),
         **{f"reward/{status}": statuses[status] / len(samples) for status in RewardStatus},
+        "reward/undecided": sum(left_out_counts(groups).values()) / len(samples),
         "reward/penalised": float(np.mean([sample.is_penalised for sample in samples])),
         "reward/alarm": float(is_alarming(statuses)),
         # Weight versions that a token's sampler was behind.
@@ -83,15 +78,36 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
     }
 
 
+def _pass_rates_of_sources(groups: list[SampleGroup]) -> Metrics:
+    """Return the pass rate of each source of a mixture that has one."""
+    sources = sorted({group.prompt.source for group in groups if group.has_correctness})
+    names = [set_name(source) for source in sources]
+    names = names if len(set(names)) == len(names) else sources
+    metrics = Metrics()
+    for name, source in zip(names, sources, strict=True):
+        rates = pass_rates([group for group in groups if group.prompt.source == source])
+        if len(sources) > 1 and len(rates):
+            metrics[f"reward/pass_rate/{name}"] = float(rates.mean())
+    return metrics
+
+
+def _zero_variance(groups: list[SampleGroup]) -> Metrics:
+    """Return the share of groups whose scores are all equal, among those that have any."""
+    scores = ({sample.reward for sample in group.drawn if sample.has_score} for group in groups)
+    is_constant = [len(distinct) == 1 for distinct in scores if distinct]
+    return {"groups/zero_variance": float(np.mean(is_constant))} if is_constant else {}
+
+
 def added_metrics(rollout: Rollout) -> Metrics:
     """Return what recipe.group_hook has added to a step's groups."""
     groups = [*rollout.groups, *rollout.replaced]
     added = [sample for group in groups for sample in group.added]
+    pass_rate = tally(added).pass_rate
     return {
         "added/groups": float(np.mean([bool(group.added) for group in groups])),
         "added/samples": len(added),
         "added/skipped": sum(group.skipped_additions for group in groups),
-        **({"added/correct": float(np.mean([sample.correct for sample in added]))} if added else {}),
+        **({} if pass_rate is None else {"added/correct": pass_rate}),
     }
 
 
@@ -254,24 +270,16 @@ def _add_update(sums: Sums, recipe: Recipe, update: Update) -> None:
 def evaluation_metrics(groups: list[SampleGroup], configured: int = 1) -> Metrics:
     """Return avg@k, pass@k, maj@k and the mean score, with k samples a problem; for several sets also each set's.
 
-    The values over several sets are means over the sets. A sample without a verdict counts as not right;
-    `eval/undecided` is the share of masked samples. `configured`: the number of sets, including any without prompts.
+    The values over several sets are means over the sets, and the counts are sums. `configured`: the number of sets,
+    including any without prompts.
     """
     sets: dict[str, list[SampleGroup]] = {}
     for group in groups:
         sets.setdefault(group.prompt.source, []).append(group)
+    estimates = {name: _set_estimates(members) for name, members in sets.items()}
     of_sets = {name: _set_metrics(members) for name, members in sets.items()}
-    metrics = {
-        f"eval/{name}": (sum if name == "prompts" else np.mean)(
-            [values[name] for values in of_sets.values() if name in values]
-        )
-        for name in dict.fromkeys(name for values in of_sets.values() for name in values)
-    }
-    k = len(groups[0].samples)
-    if any(f"avg@{k}" in values and f"maj@{k}" not in values for values in of_sets.values()):
-        metrics.pop(f"eval/maj@{k}", None)  # it would be the mean over other sets than avg@k
-    if any("score" not in values for values in of_sets.values()):
-        metrics.pop("eval/score", None)
+    overall = _accuracy_metrics(mean_estimates([*estimates.values()])) | _over_sets([*of_sets.values()])
+    metrics = {f"eval/{name}": value for name, value in overall.items()}
     metrics |= {f"eval/{name}": value for name, value in split_metrics(groups).items()}
     samples = [sample for group in groups for sample in group.samples]
     if any(sample.episode for sample in samples):
@@ -279,22 +287,44 @@ def evaluation_metrics(groups: list[SampleGroup], configured: int = 1) -> Metric
             f"eval/{name}": value for name, value in (_ending_shares(samples) | _logged_by_episodes(samples)).items()
         }
     if max(len(sets), configured) > 1:
-        metrics |= {f"eval/{s}/{name}": value for s, values in of_sets.items() for name, value in values.items()}
+        for name in sets:
+            of_set = _accuracy_metrics(estimates[name]) | of_sets[name]
+            metrics |= {f"eval/{name}/{metric}": value for metric, value in of_set.items()}
     return {name: value if isinstance(value, int) else float(value) for name, value in metrics.items()}
 
 
+def _set_estimates(groups: list[SampleGroup]) -> Estimates:
+    problems = [group.samples for group in groups if group.has_correctness]
+    return set_estimates(problems, [len(problems[0])]) if problems else {}
+
+
+def _accuracy_metrics(estimates: Estimates) -> Metrics:
+    metrics = Metrics()
+    for name, estimate in estimates.items():
+        metrics |= estimate.as_metrics(name)
+    return metrics
+
+
 def _set_metrics(groups: list[SampleGroup]) -> Metrics:
-    k = len(groups[0].samples)
-    correct = [sum(sample.correct for sample in group.samples) for group in groups]
     samples = [sample for group in groups for sample in group.samples]
-    accuracy = {f"avg@{k}": float(pass_at_k(correct, k, 1).mean()), f"pass@{k}": float(pass_at_k(correct, k, k).mean())}
-    if majority := majority_estimate([group.samples for group in groups]):
-        accuracy[f"maj@{k}"] = majority.value
+    counts = left_out_counts(groups)
     return {
-        **(accuracy if groups[0].has_correctness else {}),
         **score_metrics(groups),
         "prompts": len(groups),
-        "response_length": float(np.mean([len(s.response_ids) for s in samples])),
-        "truncated": float(np.mean([s.truncated for s in samples])),
-        "undecided": float(np.mean([not s.has_score for s in samples])),
+        "response_length": float(np.mean([len(sample.response_ids) for sample in samples])),
+        "truncated": float(np.mean([sample.truncated for sample in samples])),
+        "undecided": sum(counts.values()) / len(samples),
+        **counts,
     }
+
+
+def _over_sets(of_sets: list[Metrics]) -> Metrics:
+    """Return the sum of each count, and the mean of each other metric. The score needs that of every set."""
+    metrics = Metrics()
+    for name in dict.fromkeys(name for of_set in of_sets for name in of_set):
+        values = [of_set[name] for of_set in of_sets if name in of_set]
+        if name in ("prompts", MISSING, ABSTENTIONS):
+            metrics[name] = sum(values)
+        elif name != "score" or len(values) == len(of_sets):
+            metrics[name] = float(np.mean(values))
+    return metrics

@@ -1,7 +1,8 @@
-"""avg@n and pass@k from n samples of each problem, with two 95% intervals that answer different questions.
+"""avg@n, pass@k and maj@n from n samples of each problem, with two 95% intervals that answer different questions.
 
-pass@k is the chance that at least one of k samples of a problem is right. With c of n samples right, the unbiased
-estimate is 1 - C(n-c, k) / C(n, k) (Chen et al. 2021, 2107.03374, eq. 1); pass@1 is avg@n.
+pass@k is the chance that at least one of k samples of a problem is right; pass@1 is avg@n. Of a problem's n samples
+that have a verdict, c are right. A repeated problem counts once in the first interval, and both reach as much further
+as missing verdicts could move the value.
 
 - `over_problems`: where the value would lie with as many other problems of the same kind. Its variance is the variance
   of the problems' values, divided by their number; this includes the randomness of sampling.
@@ -15,75 +16,103 @@ have the width of as many draws as there are problems or samples. Near 1, the va
 value (1 - value), so its interval over samples is cut to that width plus 1.96 standard deviations.
 """
 
-from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
-from math import comb, sqrt
+from functools import lru_cache
+from math import sqrt
+from statistics import fmean
 
 import numpy as np
 
-from megarl.samples.table import StoredSample
-from megarl.types import Sample
+from megarl.monitoring.problem_values import (
+    ProblemValues,
+    Samples,
+    majority_values,
+    numbered,
+    pass_at_k,
+    pass_values,
+    without_repeats,
+)
+from megarl.rewards.tally import Tally, is_only_scored, tally
+from megarl.samples.figures import Figure
 
 Z = 1.959963984540054  # 97.5% quantile of the standard normal distribution
 Interval = tuple[float, float]
 
 
 @dataclass(frozen=True)
-class Estimate:
-    """A value between 0 and 1 with its variance over each kind of repetition; None if that can't be estimated."""
+class Estimate(Figure):
+    """A figure between 0 and 1 with its variance over each kind of repetition; None if that can't be estimated."""
 
-    value: float
-    problems: int
-    samples: int  # over all problems
+    problems: int  # distinct ones with a verdict
+    samples: int  # with a verdict, over all problems
     problem_variance: float | None
     sample_variance: float | None
 
     @property
     def over_problems(self) -> Interval | None:
-        return None if self.problem_variance is None else _wilson(self.value, self.problem_variance, self.problems)
+        if self.value is None or self.problem_variance is None:
+            return None
+        return self._widened(self.value, *_wilson(self.value, self.problem_variance, self.problems))
 
     @property
     def over_samples(self) -> Interval | None:
-        if self.sample_variance is None:
+        if self.value is None or self.sample_variance is None:
             return None
         low, high = _wilson(self.value, self.sample_variance, self.samples)
         reach = Z * sqrt(self.sample_variance) + Z**2 / (self.samples + Z**2)
-        return max(low, self.value - reach), min(high, self.value + reach)
+        return self._widened(self.value, max(low, self.value - reach), min(high, self.value + reach))
+
+    def _widened(self, value: float, low: float, high: float) -> Interval:
+        return max(low - (value - self.minimum), 0.0), min(high + (self.maximum - value), 1.0)
 
 
-def pass_at_k(correct: Sequence[int], n: int, k: int) -> np.ndarray:  # f64[P]
-    """The unbiased estimate of each problem's pass@k from its number of right samples out of n."""
-    assert 1 <= k <= n, f"pass@{k} needs at least {k} samples"
-    return _of_counts(n, k)[np.asarray(correct, dtype=np.int64)]
+Estimates = dict[str, Estimate]  # by the metric's name, such as avg@8
 
 
-def estimate(correct: Sequence[int], n: int, k: int) -> Estimate:
-    """Estimate pass@k over problems with these numbers of right samples; k=1 gives avg@n."""
-    values, count = pass_at_k(correct, n, k), len(correct)
-    sampled = None
-    if n > 1:
-        of_problems = _sampling_variances(n, k)[np.asarray(correct, dtype=np.int64)]
-        sampled = float(of_problems.sum()) / count**2 * n / (n - 1)
-    drawn = float(values.var(ddof=1)) / count if count > 1 else None
-    return Estimate(float(values.mean()), count, count * n, drawn, sampled)
+def set_estimates(problems: Sequence[Samples], ks: Sequence[int], identities: Sequence[Hashable] = ()) -> Estimates:
+    """Return avg@n, pass@k for these k, and maj@n of one set; nothing if no sample is, or could be, right or wrong.
 
-
-def majority_estimate(groups: Sequence[Sequence[Sample | StoredSample]]) -> Estimate | None:
-    """Estimate maj@n: how often a problem's commonest answer is right, with ties broken at random.
-
-    None unless there are answers, and all of them have their votes.
+    `identities`: of the problems, equal for repeats.
     """
-    answered = [sample for samples in groups for sample in samples if sample.extracted]
-    if not answered or any(sample.vote is None for sample in answered):
+    if is_only_scored(sample for samples in problems for sample in samples):
+        return {}
+    n, tallies = len(problems[0]), [*map(tally, problems)]
+    numbers = numbered(identities) if identities else None
+    estimates = {f"avg@{n}": estimate(tallies, 1, numbers)} | {f"pass@{k}": estimate(tallies, k, numbers) for k in ks}
+    if majority := majority_values(problems):
+        estimates[f"maj@{n}"] = _estimate(majority, tallies, numbers, None)
+    return {name: value for name, value in estimates.items() if value}
+
+
+def estimate(tallies: Sequence[Tally], k: int, numbers: np.ndarray | None = None) -> Estimate | None:
+    """Estimate pass@k over problems; k=1 gives avg@n. `numbers`: i64[problems], equal for repeats."""
+    measured = [counts for counts in tallies if counts.judged]
+    sampled = None
+    if any(counts.judged > 1 for counts in measured):
+        sampled = sum(_sampling_variance(counts.correct, counts.judged, k) for counts in measured) / len(measured) ** 2
+    return _estimate(pass_values(tallies, k), tallies, numbers, sampled)
+
+
+def _estimate(
+    values: ProblemValues, tallies: Sequence[Tally], numbers: np.ndarray | None, sample_variance: float | None
+) -> Estimate | None:
+    figure = values.mean()
+    if figure is None:
         return None
-    values = np.zeros(len(groups))
-    for number, samples in enumerate(groups):
-        votes = Counter((sample.vote, sample.correct) for sample in samples if sample.vote is not None)
-        winners = [is_correct for (_, is_correct), count in votes.items() if count == max(votes.values())]
-        values[number] = np.mean(winners or [False])
-    drawn = float(values.var(ddof=1)) / len(groups) if len(groups) > 1 else None
-    return Estimate(float(values.mean()), len(groups), sum(map(len, groups)), drawn, None)
+    distinct = values.value[values.is_measured]
+    if numbers is not None:
+        distinct = without_repeats(distinct, numbers[values.is_measured])
+    variance = float(distinct.var(ddof=1)) / len(distinct) if len(distinct) > 1 else None
+    samples = sum(counts.judged for counts in tallies)
+    return Estimate(figure.value, figure.minimum, figure.maximum, len(distinct), samples, variance, sample_variance)
+
+
+def mean_estimates(of_sets: Sequence[Mapping[str, Estimate]]) -> Estimates:
+    """Return the mean over the sets that have any estimate, of each metric that all of them have."""
+    judged = [estimates for estimates in of_sets if estimates]
+    shared = [metric for metric in next(iter(judged), ()) if all(metric in estimates for estimates in judged)]
+    return {metric: mean_estimate([estimates[metric] for estimates in judged]) for metric in shared}
 
 
 def mean_estimate(parts: Sequence[Estimate]) -> Estimate:
@@ -93,12 +122,15 @@ def mean_estimate(parts: Sequence[Estimate]) -> Estimate:
         known = [
             variance or _variance_without_spread(part.value, count)
             for part, variance, count in zip(parts, variances, draws, strict=True)
-            if variance is not None
+            if variance is not None and part.value is not None
         ]
         return sum(known) / len(parts) ** 2 if len(known) == len(parts) else None
 
+    values = [part.value for part in parts if part.value is not None]
     return Estimate(
-        sum(part.value for part in parts) / len(parts),
+        fmean(values) if len(values) == len(parts) else None,
+        fmean(part.minimum for part in parts),
+        fmean(part.maximum for part in parts),
         sum(part.problems for part in parts),
         sum(part.samples for part in parts),
         combined([part.problem_variance for part in parts], [part.problems for part in parts]),
@@ -111,13 +143,15 @@ def reported_ks(n: int) -> list[int]:
     return sorted({n} | {2**i for i in range(1, n.bit_length()) if 2**i <= n})
 
 
-def _of_counts(n: int, k: int) -> np.ndarray:  # f64[n + 1]
-    return np.array([1 - comb(n - c, k) / comb(n, k) for c in range(n + 1)])
+def _sampling_variance(correct: int, n: int, k: int) -> float:
+    """Return the variance of one problem's estimate. A lone verdict shows none, so it gets the largest possible."""
+    return float(_sampling_variances(n, k)[correct]) * n / (n - 1) if n > 1 else 0.25
 
 
+@lru_cache(maxsize=1024)
 def _sampling_variances(n: int, k: int) -> np.ndarray:  # f64[n + 1]
     """Return the estimate's variance for each c, with a binomial number of right samples at the rate c / n."""
-    values, i = _of_counts(n, k), np.arange(n + 1)
+    values, i = np.array([pass_at_k(correct, n, k) for correct in range(n + 1)]), np.arange(n + 1)
     log_factorial = np.concatenate([[0.0], np.log(i[1:]).cumsum()])
     log_ways = log_factorial[n] - log_factorial - log_factorial[::-1]
     rates = i[1:-1, None] / n

@@ -138,7 +138,7 @@ class Alarm:
         self._steps: dict[Hashable, Counter[RewardStatus]] = {}  # the last few steps: their draws may alternate
         self._raised: dict[Hashable, float] = {}  # step -> the share of failures that was last reported by then
 
-    def message(self, step: Hashable, verdicts: Sequence[Verdict]) -> str | None:
+    def message(self, step: Hashable, verdicts: Sequence[Verdict], is_evaluation: bool = False) -> str | None:
         """Return one line with counts and an example if these verdicts bring the step's failures over 1%, else None."""
         if step not in self._steps and len(self._steps) == RECENT:
             oldest = next(iter(self._steps))
@@ -161,7 +161,9 @@ class Alarm:
         fix = keys and f"; to penalise the policy instead, set {keys} in a new run or stage (run.init_from)"
         of = f" on {example.extracted[:EXAMPLE_CHARACTERS]!r}" if example.extracted else ""
         treatment = "which are masked out of the loss"
-        if any(verdict.caused_failure for verdict in failed):
+        if is_evaluation:
+            treatment = "which count as wrong if the response has caused them, and else as missing"
+        elif any(verdict.caused_failure for verdict in failed):
             treatment = "which get their group's lowest score, or are masked after an outage or if all of it fails"
         return alarm(
             CORRECTED,

@@ -5,6 +5,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import numpy as np
 
+from megarl.rewards.tally import count_abstentions, tally
+from megarl.samples.figures import ABSTENTIONS, MISSING
 from megarl.types import Metrics, Prompt, SampleGroup
 
 MOST_SOURCES = 64  # a column data_source with more values in a step holds something else
@@ -29,8 +31,16 @@ def score_metrics(groups: Sequence[SampleGroup]) -> Metrics:
 
 
 def pass_rates(groups: Sequence[SampleGroup]) -> np.ndarray:
-    """f64[G]: the share of correct responses in each group that has a notion of correctness."""
-    return np.array([np.mean([one.correct for one in group.drawn]) for group in groups if group.has_correctness])
+    """f64[G]: the pass rate of each group that has a response which is correct or wrong."""
+    rates = (tally(group.drawn).pass_rate for group in groups if group.has_correctness)
+    return np.array([rate for rate in rates if rate is not None])
+
+
+def left_out_counts(groups: Sequence[SampleGroup]) -> Metrics:
+    """Return the numbers of missing verdicts and of abstentions."""
+    samples = [sample for group in groups for sample in group.drawn]
+    abstentions = sum(count_abstentions(group.drawn, group.has_correctness) for group in groups)
+    return {MISSING: tally(samples).missing, ABSTENTIONS: abstentions}
 
 
 def split_metrics(groups: Sequence[SampleGroup]) -> Metrics:

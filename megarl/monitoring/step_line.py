@@ -5,8 +5,10 @@ import re
 
 from megarl.types import Metrics
 
+UNDECIDED = "reward/undecided"  # shown unless it is 0
 SHOWN = {
     "reward/pass_rate": "pass {:.3f}",
+    UNDECIDED: "no verdict {:.3f}",
     "groups/mixed": "mixed {:.2f}",
     "prompts/retired": "retired {:.2f}",
     "prompts/skipped": "skipped {:.2f}",
@@ -23,7 +25,8 @@ SHOWN = {
 
 def in_short(metrics: Metrics) -> str:
     scores = [f"{label} {metrics[name]:.3f}" for name, label in shown_scores(metrics).items()]
-    return "  ".join([*scores, *(text.format(metrics[name]) for name, text in SHOWN.items() if name in metrics)])
+    shown = {name: text for name, text in SHOWN.items() if name in metrics and (metrics[name] or name != UNDECIDED)}
+    return "  ".join([*scores, *(text.format(metrics[name]) for name, text in shown.items())])
 
 
 def shown_scores(metrics: Metrics, mean: str = "reward/mean", accuracy: str = "reward/pass_rate") -> dict[str, str]:

@@ -76,7 +76,8 @@ class Trends:
         """Add the 95% interval of avg@k, which tells a fall from chance, if the evaluation's samples can be read."""
         if f"{metric}/low" in evaluation:
             return
-        evaluation[f"{metric}/low"] = evaluation[f"{metric}/high"] = evaluation[metric]
+        evaluation[f"{metric}/low"] = evaluation.get(f"{metric}/min", evaluation[metric])
+        evaluation[f"{metric}/high"] = evaluation.get(f"{metric}/max", evaluation[metric])
         with suppress(OSError):
             groups = by_prompt(read_samples(run_file(self._folder, "eval", int(evaluation["step"]))))
             accuracy = metric_estimates(groups).get(metric)

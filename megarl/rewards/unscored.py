@@ -39,7 +39,8 @@ def score_unscored(groups: Sequence[SampleGroup], truncated: float | None, acros
 def score_evaluation(groups: Iterable[SampleGroup], truncated: Mapping[str, float | None]) -> None:
     """Score them once an evaluation is complete: across the prompts of each set, and with 0 for every term of a sum.
 
-    Otherwise a checkpoint would gain by not finishing hard problems. `truncated`: reward.truncated_score of each task.
+    Otherwise a checkpoint would gain by not finishing hard problems, or by failing on them. Only if all of a set's
+    samples fail is none of them blamed. `truncated`: reward.truncated_score of each task.
     """
     sets = defaultdict[str, list[SampleGroup]](list)
     for group in groups:
@@ -48,7 +49,11 @@ def score_evaluation(groups: Iterable[SampleGroup], truncated: Mapping[str, floa
         score_unscored(own, truncated[own[0].prompt.task])
         samples = [sample for group in own for sample in group.drawn]
         terms = dict.fromkeys((term for sample in samples for term in sample.parts), 0.0)
+        has_verdict, lowest = any(group.has_verdict for group in own), _lowest(samples)
         for sample in samples:
+            sample.caused_failure &= has_verdict
+            if sample.caused_failure and sample.score is None:
+                sample.score = lowest
             if sample.status in UNSCORED or sample.is_penalised:
                 sample.parts = terms.copy()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 
+from megarl.rewards.tally import tally
 from megarl.types import Sample
 
 
@@ -17,7 +18,9 @@ async def set_votes(samples: Sequence[Sample], are_equal: Callable[[str, str], A
     wrong = Counter(sample.extracted for sample in samples if sample.extracted and not sample.correct)
     votes = {answer: correct.most_common(1)[0][0] for answer in correct}
     candidates: list[str] = []
-    for answer, _ in wrong.most_common() if 0 < correct.total() <= wrong.total() else ():
+    missing = tally(samples).missing  # these could join either side
+    is_open = correct.total() + missing > 0 and correct.total() <= wrong.total() + missing
+    for answer, _ in wrong.most_common() if is_open else ():
         for candidate in candidates:
             if await are_equal(answer, candidate):
                 votes[answer] = candidate

@@ -20,6 +20,7 @@ from megarl.plugins.calls import Offered, mean_metrics
 from megarl.plugins.loader import terms
 from megarl.plugins.state import States
 from megarl.recipes.recipe import Recipe
+from megarl.rewards.tally import tally
 from megarl.rewards.unscored import FINISHED, score_unscored
 from megarl.types import Prompt, Rollout, Sample, SampleGroup
 
@@ -80,9 +81,8 @@ def scored_alone(group: SampleGroup) -> list[bool]:
 
 
 def pass_rate(group: SampleGroup) -> float:
-    """Return the fraction of correct samples among a group's drawn samples that aren't masked, or 0 if all are."""
-    is_correct = [sample.correct for sample in group.drawn if sample.status.is_verdict or sample.caused_failure]
-    return sum(is_correct) / len(is_correct) if is_correct else 0.0
+    """Return the pass rate of a group's drawn samples, or 0 if none of them is correct or wrong."""
+    return tally(group.drawn).pass_rate or 0.0
 
 
 def fill_reward_terms(config: Config, groups: Sequence[SampleGroup]) -> None:

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from megarl.runtime.storage.formats import migrate_first_step
+from megarl.runtime.storage.formats import migrate_first_step, migrate_missing_verdicts
 from megarl.runtime.storage.json_lines import intact_records
 from megarl.runtime.storage.private_inputs import count_as_input
 from megarl.types import Metrics
@@ -40,5 +40,5 @@ def trained_steps(rows: Sequence[Metrics]) -> list[Metrics]:
 
 
 def _parse(line: str) -> Metrics | None:
-    rows = intact_records([line], lambda row: row | {"step": int(row["step"])})
+    rows = intact_records([line], lambda row: migrate_missing_verdicts(row | {"step": int(row["step"])}))
     return rows[0] if rows else None

@@ -7,12 +7,13 @@ earlier settings have kept for good is in checkpoints/kept.json.
 import json
 import math
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from pathlib import Path
 
 from megarl.config import Config, RewardConfig
 from megarl.config.run import AUTO, RunConfig
 from megarl.plugins.loader import is_sum, terms
+from megarl.run.best_checkpoint import possibly_best
 from megarl.run.incidents import spared_for_replay
 from megarl.run.metrics_file import read_metrics
 from megarl.runtime.files import read_json, write_whole
@@ -21,19 +22,6 @@ from megarl.types import Metrics, UserError
 # Of the journal, since a checkpoint began. While it is smaller, it keeps ten times the steps.
 MOST_STEPS, MOST_BYTES = 50, 2**31
 KEPT = "checkpoints/kept.json"
-_AUTOMATIC = ("validation/loss", "eval/avg")  # without either, the mean score decides
-
-
-def best_step(metric: str, rows: Iterable[Metrics], steps: Collection[int]) -> int | None:
-    """Return the best of these steps, the earliest of equals: the lowest loss, or the highest other metric."""
-    if metric == AUTO:  # avg@k doesn't depend on k, which a resume may change
-        rows = [{re.sub(r"^eval/avg@\d+$", "eval/avg", name): value for name, value in row.items()} for row in rows]
-        metric = next((name for name in _AUTOMATIC if any(name in row for row in rows)), "eval/score")
-    sign = 1 if metric == "validation/loss" else -1
-    if of_scores := re.fullmatch(r"(.+?)/(score|part/.+)", metric):  # without any verdict they are 0, which may be high
-        rows = (row for row in rows if row.get(f"{of_scores[1]}/undecided") != 1)
-    scored = [(sign * row.get(metric, math.nan), int(row["step"])) for row in rows if row["step"] in steps]
-    return min(((value, step) for value, step in scored if math.isfinite(value)), default=(0, None))[1]
 
 
 def spared_steps(config: Config, steps: Collection[int]) -> set[int]:
@@ -48,9 +36,8 @@ def spared_steps(config: Config, steps: Collection[int]) -> set[int]:
 
 
 def best_steps(run: RunConfig, rows: list[Metrics], steps: Collection[int]) -> set[int]:
-    """Return those of the steps that run.keep_best keeps."""
-    best = best_step(run.best_metric, rows, steps) if run.best_metric else None
-    return set() if best is None else {best}
+    """Return those of the steps that run.keep_best keeps: several, if missing verdicts leave the best open."""
+    return possibly_best(run.best_metric, rows, steps) if run.best_metric else set()
 
 
 def keep_for_good(folder: Path, steps: Collection[int]) -> None:

@@ -1,11 +1,12 @@
 """A row of the table of samples (docs/samples.md), and its conversion from and to the records of the loop."""
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from itertools import groupby
 from typing import Any
 
 import numpy as np
+import xxhash
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
@@ -28,6 +29,7 @@ class StoredSample(Struct, kw_only=True, gc=False):
     data_source: str | None = None
     prompt_id: str
     row_id: str | None = None
+    problem_hash: str | None = None
     sample: int
     prompt: str
     images: list[Json] | None = None
@@ -59,11 +61,6 @@ class StoredSample(Struct, kw_only=True, gc=False):
     def correct(self) -> bool:
         return self.status is RewardStatus.CORRECT
 
-    @property
-    def is_judged(self) -> bool:
-        """Whether the sample counts as right or as wrong: the grader has neither failed nor only scored it."""
-        return self.reward is not None and self.status is not RewardStatus.SCORED
-
 
 StoredGroup = list[StoredSample]  # the samples of one prompt
 
@@ -73,10 +70,28 @@ def stored_samples(groups: Iterable[SampleGroup], kind: str, step: int | None) -
     rows = []
     for group in groups:
         samples = group.added if kind == "added" else group.drawn
-        rows += [_stored(group.prompt, sample, kind, step) for sample in samples]
+        problem_hash = _problem_hash(group) if kind == "eval" else None
+        rows += [_stored(group.prompt, sample, kind, step, problem_hash) for sample in samples]
         if group.greedy and kind != "added":
             rows.append(_stored(group.prompt, group.greedy, "greedy", step))
     return rows
+
+
+def _problem_hash(group: SampleGroup) -> str:
+    """Hash what the policy reads, and the ground truth. An environment may make a problem out of any column."""
+    prompt = group.prompt
+    row = prompt.row | prompt.columns if any(sample.episode for sample in group.samples) else {}
+    content = json.dumps([prompt.text, prompt.answer, [image.digest for image in prompt.images], row], default=str)
+    return xxhash.xxh3_64_hexdigest(content.encode() + prompt.token_ids.tobytes())
+
+
+def problem_identity(row: StoredSample) -> Hashable:
+    """Return a value that the repeats of an evaluation's problem share."""
+    if row.problem_hash:
+        return row.problem_hash
+    if row.turns is not None or not row.answer:  # the problem may be in columns that aren't stored
+        return row.prompt_id
+    return row.prompt, row.answer, *(image["digest"] for image in row.images or ())
 
 
 def stored_answer(answer: str) -> str:
@@ -86,7 +101,9 @@ def stored_answer(answer: str) -> str:
     return f"{answer[:_KEPT_OF_LONGER]}\n[{len(answer) - _KEPT_OF_LONGER} characters left out]"
 
 
-def _stored(prompt: Prompt, sample: Sample, kind: str, step: int | None) -> StoredSample:
+def _stored(
+    prompt: Prompt, sample: Sample, kind: str, step: int | None, problem_hash: str | None = None
+) -> StoredSample:
     episode = sample.episode or {}
     tested = {TEST_OUTPUT: episode[TEST_OUTPUT]} if TEST_OUTPUT in episode else {}
     of_episode: Json = {name: episode.get(name) or None for name in ("metrics", "tools", "unread", "reward_input")}
@@ -98,6 +115,7 @@ def _stored(prompt: Prompt, sample: Sample, kind: str, step: int | None) -> Stor
         data_source=prompt.data_source or None,
         prompt_id=prompt.id,
         row_id=prompt.row_id or prompt.id,
+        problem_hash=problem_hash,
         sample=sample.index,
         prompt=prompt.text,
         images=[*map(vars, prompt.images)] or None,

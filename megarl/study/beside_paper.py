@@ -35,7 +35,7 @@ def _by_grader(run: Run) -> Accuracies:
     """A run whose responses are gone still has the verdicts of its own grader."""
     answers = run.record.answers
     ends = min(answers), max(answers)
-    own = {step: {name: fmean(of.correct) / of.samples for name, of in answers[step].items()} for step in ends}
+    own = {step: {name: of.accuracy.value or 0.0 for name, of in answers[step].items()} for step in ends}
     return {run.row.config.reward.name: own} | (run.record.by_grader or accuracies(run.row, *ends))
 
 

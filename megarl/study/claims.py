@@ -12,7 +12,7 @@ from functools import partial
 from typing import Literal, get_args
 
 from megarl.study.results import Results
-from megarl.study.statistics import CONFIDENCE, Interval, difference, holm, ratio
+from megarl.study.statistics import CONFIDENCE, Interval, holm, ratio
 
 Relation = Literal["greater", "less", "tie", "no_gain", "a_third"]
 Verdict = Literal["supports", "contradicts", "can't tell", "not measured", "untestable"]
@@ -159,8 +159,10 @@ def judge(claim: Claim, results: Results) -> Judgement:
         return Judgement(claim, "not measured", None)
     if claim.relation == "a_third" and min(left.min(), right.min()) <= 0:
         return Judgement(claim, "can't tell", None)
-    compare = ratio if claim.relation == "a_third" else difference
-    at = partial(compare, left, right, results.are_paired(claim.left, claim.right))
+    at = results.leads(claim.quantity, claim.left, claim.right)
+    if claim.relation == "a_third":
+        at = partial(ratio, left, right, results.are_paired(claim.left, claim.right))
+    assert at
     found = at(CONFIDENCE)
     if claim.relation == "tie" and not (left.any() or right.any()):
         return Judgement(claim, "can't tell", None)  # without any right answer, all recipes are equal

@@ -17,7 +17,7 @@ def method(results: Results) -> str:
     used = [run.record.versions for run in results.all_runs if run.record.versions] or [package_versions()]
     versions = "; or ".join(dict.fromkeys(", ".join(map(" ".join, of.items())) for of in used))
     rate = "from the search" if study.trials else f"{usual['optim.lr']:g}"
-    wrong = np.mean([run.steps[0]["groups/all_wrong"] for runs in results.runs.values() for run in runs])
+    wrong = np.nanmean([run.steps[0].get("groups/all_wrong", np.nan) for run in results.all_runs])
     trained = max(run.evaluations[-1].get("eval/trained_prompts", 0) for run in results.all_runs)
     problems = f"problems, of which {trained:.0f} are also trained on" if trained else "held-out problems"
     facts = [

@@ -102,8 +102,11 @@ def _curves(plot: Plot, metric: str, runs: list[Run]) -> dict[str, np.ndarray]:
     rows = [run.evaluations if plot.held_out else run.steps for run in runs]
     longest = max(rows, key=lambda of_run: of_run[-1]["step"])
     rows = [[_latest(of_run, metrics["step"]) for metrics in longest] for of_run in rows]
-    if not all(metric in metrics for of_run in rows for metrics in of_run):
+    # A step without any verdict has no pass rate, and is left out of all runs' curves.
+    points = [point for point in zip(*rows, strict=True) if all(metric in metrics for metrics in point)]
+    if not points:
         return {}
+    rows = [[*of_run] for of_run in zip(*points, strict=True)]
     arrays = {
         name: np.array([[metrics[key] for metrics in of_run] for of_run in rows], dtype=float)
         for name, key in {"y": metric, **{x_axis: x_axis for x_axis in X_AXES}}.items()

@@ -2,11 +2,13 @@
 
 import json
 import sys
-from statistics import fmean
 
+import numpy as np
 from msgspec.structs import replace
 
 from megarl.config import RewardConfig
+from megarl.monitoring.problem_values import pass_values
+from megarl.rewards.tally import tally
 from megarl.rollout.regrading import Regrader
 from megarl.runtime.files import fingerprint, read_json, write_whole
 from megarl.runtime.storage.outputs import is_own
@@ -51,4 +53,4 @@ def _of_sets(file: SampleFile, regrader: Regrader | None) -> dict[str, float]:
     """Return each set's share of correct samples, by this grader or else by their recorded verdicts."""
     groups = by_prompt(replace(sample, task=None) for sample in read_samples(file))
     sets = by_set(regrader.regraded(groups, counts_votes=False) if regrader else groups)
-    return {name: fmean(sample.correct for group in of_set for sample in group) for name, of_set in sets.items()}
+    return {name: float(np.nanmean(pass_values([*map(tally, of_set)], 1).value)) for name, of_set in sets.items()}

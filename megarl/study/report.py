@@ -18,8 +18,8 @@ from megarl.study.claims import A_THIRD, TIE_MARGIN, Claim, Judgement, judge_all
 from megarl.study.method import method, model_size
 from megarl.study.plots import PLOTS, write_plots
 from megarl.study.results import QUANTITIES, Results
-from megarl.study.search import trial_scores
-from megarl.study.statistics import Interval, difference, interval
+from megarl.study.search import trial_figures, trial_scores
+from megarl.study.statistics import CONFIDENCE, Interval
 
 RELATIONS = {"greater": ">", "less": "<", "tie": "=", "no_gain": "≤"}
 
@@ -52,7 +52,8 @@ def write_report(results: Results) -> Path:
 def main_results(results: Results) -> Table:
     """Return the first columns of the report's table, for the terminal."""
     first, k = next(iter(results.runs)), results.k
-    table = Table()
+    left_out = _left_out(results)
+    table = Table(caption=Text(f"Samples without a verdict are left out. {left_out}") if left_out else None)
     for heading in ("recipe", "seeds", f"avg@{k} [95%]", f"more than {first} [95%]"):
         table.add_column(Text(heading))
     intervals = {recipe: _intervals(results, recipe, first) for recipe in results.runs}
@@ -64,11 +65,9 @@ def main_results(results: Results) -> Table:
 
 def _intervals(results: Results, recipe: str, first: str) -> dict[str, Interval]:
     """Return the interval of each quantity, and of the recipe's lead over the study's first on the same problems."""
-    scores = {quantity: results.scores(quantity, recipe) for quantity in QUANTITIES}
-    found = {quantity: interval(matrix) for quantity, matrix in scores.items() if matrix is not None}
-    before, own = results.scores("avg", first), scores["avg"]
-    if recipe != first and before is not None and own is not None:
-        found["avg_more_than_first"] = difference(own, before, results.are_paired(recipe, first))
+    found = {quantity: value for quantity in QUANTITIES if (value := results.interval(quantity, recipe))}
+    if recipe != first and (lead_at := results.leads("avg", recipe, first)):
+        found["avg_more_than_first"] = lead_at(CONFIDENCE)
     return found
 
 
@@ -116,9 +115,22 @@ def _head(results: Results) -> str:
     if stopped := results.stopped:
         names = ", ".join(f"{name} at step {step}" for name, step in stopped.items())
         lines.append(f"**Stopped by a callback,** and counted with their last results: {names}.")
+    if left_out := _left_out(results):
+        lines.append(f"**Samples without a verdict** are left out. {left_out}")
     if results.unequal:
         lines.append(f"**Not comparable:** {results.unequal}.")
     return "\n\n".join(lines)
+
+
+def _left_out(results: Results) -> str:
+    """Name the evaluations that lack verdicts; empty if there is none."""
+    named = [
+        f"{run.row.name} {when} ({answers.left_out}; avg@{results.k} {answers.figure(1)})"
+        for run in results.all_runs
+        for when, answers in (("at the start", run.start), ("early", run.early), ("at the end", run.final))
+        if answers and answers.left_out
+    ]
+    return f"The intervals of accuracies cover the missing ones: {', '.join(named)}." if named else ""
 
 
 def _table(results: Results, found: dict[str, dict[str, Interval]]) -> str:
@@ -207,7 +219,7 @@ def _search(results: Results) -> str:
     study = results.study
     if not study.trials:
         return ""
-    trial, scores = study.trials[0], trial_scores(study.trials)
+    trial, scores = study.trials[0], trial_figures(study.trials)
     rates = sorted({one.config.optim.lr for one in study.trials})
     lines = [
         "## Learning rates",
@@ -220,7 +232,7 @@ def _search(results: Results) -> str:
         "|---|" + "---:|" * len(rates) + "---|",
     ]
     for recipe, rate in {row.recipe: row.config.optim.lr for row in study.rows}.items():
-        cells = [f"{scores[recipe][one]:.3f}" if one in scores.get(recipe, {}) else "–" for one in rates]
+        cells = [str(scores[recipe][one]) if one in scores.get(recipe, {}) else "–" for one in rates]
         chosen = "–" if recipe in study.searching else f"{rate:g}" + " (edge)" * (rate in (rates[0], rates[-1]))
         lines.append(f"| `{recipe}` | " + " | ".join([*cells, chosen]) + " |")
     return "\n".join(lines)

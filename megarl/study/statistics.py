@@ -44,6 +44,12 @@ class Interval:
     low: float | None
     high: float | None
 
+    def widened(self, down: float, up: float) -> Interval:
+        """Return the interval with room for what missing verdicts could take from its mean, or add to it."""
+        if self.low is None or self.high is None:
+            return self
+        return Interval(self.mean, self.low - max(down, 0.0), self.high + max(up, 0.0))
+
     def shown(self, form: str, times: float = 1) -> str:
         """Format the mean, and the bounds if there are any."""
         bounds = f" [{form}, {form}]" if self.high is not None else ""

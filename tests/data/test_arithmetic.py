@@ -133,3 +133,8 @@ def test_texts_are_within_the_token_limits():
 
 def test_the_vocabulary_splits_over_eight_ranks():
     assert len(VOCABULARY) % 8 == 0 and len(set(VOCABULARY)) == len(VOCABULARY)
+
+
+@pytest.mark.parametrize("count", [128, 2000])
+def test_the_test_problems_do_not_repeat(count):
+    assert len({problem.question for problem in problems(0, count, "test")}) == count

@@ -484,8 +484,8 @@ def test_samples_without_a_verdict_are_counted_beside_the_numbers():
     verdicts = (("correct", "timeout"), ("correct", "wrong"))
     groups = [[stored("1", "?", i, status) for i, status in enumerate(statuses)] for statuses in verdicts]
     estimates, details = results(groups)["test"]
-    assert estimates["avg@2"].value == 0.5
-    assert (details["timeout"], details["error"], details["wrong"]) == (1, 0, 1)
+    assert str(estimates["avg@2"]) == "0.750 (0.500 to 0.750 possible)"
+    assert (details["missing_verdicts"], details["timeout"], details["error"], details["wrong"]) == (1, 1, 0, 1)
 
 
 @pytest.mark.parametrize(

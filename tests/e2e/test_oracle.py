@@ -320,6 +320,13 @@ def test_runs_write_exactly_the_documented_metrics_but_for_those_of_gpus(run_of)
     elsewhere |= {f"added/{name}" for name in ("groups", "samples", "correct", "skipped")}
     elsewhere |= {"prompts/retired", "prompts/skipped"}  # rollout/test_controller.py checks their values
     elsewhere |= {"eval/maj@K", "eval/SET/maj@K"}  # need the math reward, as in samples/test_own_figures.py
+    # Only with missing verdicts, as in report/test_missing_verdicts.py.
+    elsewhere |= {
+        f"eval/{of_set}{name}@K/{end}"
+        for of_set in ("", "SET/")
+        for name in ("avg", "pass", "maj")
+        for end in ("min", "max")
+    }
     of_drafts = "engines/acceptance_length", "engines/break_even_length"
     assert {*unwritten(*runs)} == {*of_drafts, "memory/gpu_PHASE", "speed/mfu", *elsewhere}
     code = "".join(file.read_text() for file in Path(__file__).parents[2].glob("megarl/**/*.py"))

@@ -118,6 +118,18 @@ def must_have_kl(row):
     return bool(row.get("tokens/kept")) and has_measured
 
 
+def could_be_best(row, rows, metric):
+    """Whether a step's accuracy or score is the highest, for some outcome of the missing verdicts."""
+
+    def bound(of_step, end):
+        is_open = "@" not in metric and of_step.get(f"{re.split('/score|/part/', metric)[0]}/missing_verdicts")
+        value = {"min": -math.inf, "max": math.inf}[end] if is_open else of_step.get(metric, math.nan)
+        return of_step.get(f"{metric}/{end}", value), -of_step["step"]
+
+    rivals = [bound(other, "min") for other in rows if not math.isnan(bound(other, "min")[0])]
+    return metric.startswith("eval/") and any(bound(row, "max") >= surest for surest in sorted(rivals)[-1:])
+
+
 def kept_for_a_reason(run):
     """The steps whose checkpoints must be there: the last, every keep_every-th, and the best."""
     asked = run.config.run
@@ -125,7 +137,8 @@ def kept_for_a_reason(run):
     rows, metric = [row for row in metrics_of(run.folder) if row["step"] in run.steps], asked.keep_best
     if metric == "auto" and asked.evaluate_every:
         usual = "validation/loss", f"eval/avg@{run.config.eval.samples_per_prompt}", "eval/score"
-        metric = next((name for name in usual if any(name in row for row in rows)), None)
+        metric = next((name for name in usual if any({name, f"{name}/min"} & row.keys() for row in rows)), None)
+    steps |= {row["step"] for row in rows if metric and could_be_best(row, rows, metric)}
     if rows := [row for row in rows if metric in row]:
         sign = -1 if metric.endswith("loss") else 1
         steps.add(max(rows, key=lambda row: sign * row[metric])["step"])
@@ -150,7 +163,7 @@ def has_all_it_asked_for(run):
     names = [*(names if trains else ["validation/loss"]), *({asked.keep_best} - {None, "auto"})]
     for step in sorted(evaluated):
         has_failed_set = any(name.endswith("/undecided") and share == 1 for name, share in rows[step].items())
-        expected = [name for name in names if not (has_failed_set and name.endswith("/score"))]
+        expected = [name for name in names if not has_failed_set]
         yield from (f"step {step} lacks {name}" for name in expected if name not in rows[step])
     if trains and (asked.track_kl or config.recipe.kl_coef):
         unmeasured = [step for step in run.steps if must_have_kl(rows[step]) and "policy/kl_k3" not in rows[step]]

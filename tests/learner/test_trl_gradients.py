@@ -26,7 +26,7 @@ from megarl.learner.learner import Learner
 from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
 from megarl.monitoring.metrics import update_metrics
-from megarl.rewards.extraction import boxed_answer
+from megarl.rewards.boxes import boxed_answer
 from megarl.rollout.teacher.prompts import TeacherPrompts
 from megarl.types import Prompt, RewardStatus, Sample, SampleGroup
 

@@ -6,7 +6,18 @@ from math import comb
 import numpy as np
 import pytest
 
-from megarl.monitoring.pass_at_k import Estimate, estimate, mean_estimate, pass_at_k, reported_ks
+from megarl.monitoring import pass_at_k as estimates
+from megarl.monitoring.pass_at_k import Estimate, mean_estimate, reported_ks
+from megarl.monitoring.problem_values import pass_values
+from megarl.rewards.tally import Tally
+
+
+def pass_at_k(correct, n, k):
+    return pass_values([Tally(right, n - right) for right in correct], k).value
+
+
+def estimate(correct, n, k, numbers=None):
+    return estimates.estimate([Tally(int(right), int(n - right)) for right in correct], k, numbers)
 
 
 def binomial(n, rate):
@@ -56,8 +67,13 @@ def test_thousands_of_samples_are_no_trouble():
 
 
 def test_an_interval_is_wilsons_where_the_draws_are_independent():
-    low, high = Estimate(0.8, 10, 10, 0.8 * 0.2 / 10, None).over_problems  # 8 of 10
+    low, high = Estimate(0.8, 0.8, 0.8, 10, 10, 0.8 * 0.2 / 10, None).over_problems  # 8 of 10
     assert (low, high) == (pytest.approx(0.4902, abs=1e-4), pytest.approx(0.9433, abs=1e-4))
+
+
+def test_a_repeated_problem_counts_once_in_the_interval_over_problems():
+    once, repeated = estimate([0, 3, 4, 1], 4, 1), estimate([0, 3, 4, 1] * 5, 4, 1, np.arange(20) % 4)
+    assert repeated.over_problems == pytest.approx(once.over_problems) and repeated.problems == 4
 
 
 def test_nothing_right_still_has_a_width():

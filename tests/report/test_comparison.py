@@ -56,8 +56,22 @@ def test_problems_are_paired_by_their_text_and_a_failed_grader_is_no_regression(
     mean = sum(changes) / 6
     half = t_quantile(5) * (sum((change - mean) ** 2 for change in changes) / 5 / 6) ** 0.5
     (of_set,) = compared["sets"]
-    assert of_set["difference"] == f"{100 * mean:+.1f} [{100 * (mean - half):+.1f}, {100 * (mean + half):+.1f}]"
+    worst, best = (sum(changes) - 1) / 7, sum(changes) / 7  # with the problem that has no verdict on one side
+    assert of_set["difference"] == f"{100 * mean:+.1f} [{100 * (worst - half):+.1f}, {100 * (best + half):+.1f}]"
+    assert of_set["conclusion"] == "incomplete" and of_set["left_out"] == ["", "missing verdicts: 4"]
     assert (of_set["worse"], of_set["better"], compared["unpaired"], compared["unmeasured"]) == (4, 1, 2, 1)
+
+
+def test_a_repeated_problem_counts_once_in_the_difference(tmp_path):
+    differences = []
+    for copies in (1, 5):
+        for side in (0, 1):
+            verdicts = {name: ["correct"] * RIGHT[name][side] + ["wrong"] * (4 - RIGHT[name][side]) for name in RIGHT}
+            problems = [(f"{name}{copy}", name, verdicts[name]) for copy in range(copies) for name in RIGHT]
+            (evaluated(tmp_path / f"{copies}/{side}", problems) / "inputs.json").touch()
+        (compared,) = comparisons([read_run(tmp_path / f"{copies}/{side}") for side in (0, 1)])
+        differences.append((compared["sets"][0]["difference"], compared["sets"][0]["problems"]))
+    assert differences[0] == differences[1]
 
 
 def test_problems_with_one_text_are_paired_by_id_and_scores_stand_in_for_accuracy(tmp_path):
@@ -113,7 +127,7 @@ def test_a_stage_of_an_earlier_release_begins_at_the_step_that_it_started_from(t
     (run / "metrics.jsonl").write_text(first.replace('"step": 1', '"step": 0') + "".join(later))
     (run / "origin.json").write_text('{"checkpoint": "elsewhere", "step": 1}')
     (result,) = add_intervals(read_run(run))
-    assert result.before.value == 3 / (4 * K)
+    assert result.before.accuracy.value == 3 / (4 * K)
 
 
 @pytest.mark.full

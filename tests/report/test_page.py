@@ -17,6 +17,7 @@ from megarl.commands.report.held_out import add_intervals
 from megarl.commands.report.runs import Run, read_run
 from megarl.monitoring.alarm_rules import RULES, alarms
 from megarl.monitoring.pass_at_k import estimate
+from megarl.rewards.tally import Tally
 from megarl.run.attempts import AttemptLog
 from megarl.types import UserError
 
@@ -65,9 +66,10 @@ def test_the_page_opens_from_disk_draws_filters_by_its_address_and_takes_no_text
 def test_held_out_accuracy_has_the_intervals_of_its_recorded_samples(run, tmp_path):
     read = read_run(run)
     (result,) = add_intervals(read)
-    expected = estimate([0, 3, 3, 3], K, 1)
-    assert (result.before.value, result.after) == (0, expected)
-    assert result.gain.mean == pytest.approx(9 / 16) and result.gain.low < 9 / 16 < result.gain.high
+    expected = estimate([Tally(right, K - right) for right in (0, 3, 3, 3)], 1)
+    assert (result.before.accuracy.value, result.after.accuracy) == (0, expected)
+    gain = result.gain.interval
+    assert gain.mean == pytest.approx(9 / 16) and gain.low < 9 / 16 < gain.high
     (line,) = drawn([read])["Held-out accuracy"]["lines"]
     assert line["y"] == [0, None, None, 9 / 16]
     assert (line["low"][-1], line["high"][-1]) == pytest.approx(expected.over_problems, rel=1e-4)

@@ -95,7 +95,7 @@ def test_both_kinds_of_evaluation_count_a_crash_in_the_mean_score():
     ((_, details),) = results(scored_as_a_whole(rows, {"": None})).values()
     score_evaluation(groups, {"": None})
     metrics = evaluation_metrics(groups)
-    assert details["score"] == pytest.approx(-5 / 3) == metrics["eval/score"] and metrics["eval/undecided"] == 3 / 6
+    assert details["score"] == pytest.approx(-11 / 5) == metrics["eval/score"] and metrics["eval/undecided"] == 1 / 6
 
 
 def test_a_replay_and_a_resume_read_the_same_failures_from_the_journal(tmp_path):

@@ -57,7 +57,7 @@ eval: {samples_per_prompt: 4, problems_per_batch: 2}
 tasks:
   exact: {reward: {name: math + 0.5 * mine:bonus, correct_term: math}}
   near: {reward: {name: 'mine:closeness', correct_at: null}}
-  turns: {environment: {name: 'mine:twice'}, reward: {name: 'mine:even'}}
+  turns: {environment: {name: 'mine:twice', wait_minutes: 0.2}, reward: {name: 'mine:even'}}
 """
 CHAT = """
 run: {steps: 1, export: false}
@@ -73,8 +73,11 @@ environment: {name: 'mine:chat'}
 reward: {name: environment + mine:even, correct_term: environment}
 """
 SQL = """
-select "set", avg(reward) as score, avg((status = 'correct')::int) as accuracy, avg(parts['math']) as math
-from '{file}' where kind = 'eval' and step is not distinct from {step} group by "set"
+select "set", avg(reward) as score, avg(pass_rate) filter (is_first) as accuracy, avg(parts['math']) as math from (
+  select *, avg((status = 'correct')::int) over problem as pass_rate, sample = min(sample) over problem as is_first
+  from '{file}' where kind = 'eval' and step is not distinct from {step} and reward is not null
+  window problem as (partition by "set", prompt_id)
+) group by "set"
 """
 
 
@@ -102,9 +105,10 @@ def figures(folder, step):
         megarl("samples", folder, "--out", file := f"{Path(folder).name}.{suffix}")
         table = pd.read_parquet(file) if suffix == "parquet" else pd.read_json(file, lines=True)
         held_out = table[(table.kind == "eval") & (table.step.isna() if step is None else table.step == step)]
-        held_out = held_out.assign(score=held_out.reward, accuracy=held_out.status == "correct")
+        held_out = held_out.assign(score=held_out.reward, correct=held_out.status == "correct").dropna(subset="reward")
         held_out["math"] = held_out.parts.map(lambda parts: dict(parts).get("math"), na_action="ignore").astype(float)
-        tables["pandas", suffix] = held_out.groupby("set")[["score", "accuracy", "math"]].mean()
+        accuracy = held_out.groupby(["set", "prompt_id"]).correct.mean().groupby("set").mean()
+        tables["pandas", suffix] = held_out.groupby("set")[["score", "math"]].mean().assign(accuracy=accuracy)
         with duckdb.connect(config={"autoinstall_known_extensions": False}) as database:
             query = SQL.format(file=file, step="null" if step is None else step)
             query = (

@@ -11,6 +11,7 @@ from megarl.runtime.messages.console import PlainConsole
 from megarl.study import plots
 from megarl.study.config import load_study
 from megarl.study.flops import Sizes, step_flops
+from megarl.study.records import Graded
 from megarl.study.report import main_results, write_report
 from megarl.study.results import Answers, read_results
 
@@ -87,13 +88,34 @@ def test_accuracy_is_reported_against_flops_and_runs_that_did_not_count_tokens_h
     assert panels(study.folder / "plots/avg.png") == 3
 
 
+def test_a_repeated_problem_counts_once():
+    once = Answers({"set": Graded(samples=2, correct=[0, 1, 2])})
+    repeated = Answers({"set": Graded(samples=2, correct=[0, 1, 2] * 4, numbers=[0, 1, 2] * 4)})
+    assert repeated.avg == pytest.approx(once.avg)
+
+
+def test_missing_verdicts_give_no_recipe_a_lead(tmp_path):
+    study = load_study(write_config(tmp_path))
+    for row in study.rows:
+        finish(row, 0.5)
+        file = row.folder / "samples/eval_000008.jsonl"
+        if row.recipe == "grpo":  # its grader is down for all wrong answers
+            file.write_text(file.read_text().replace('"wrong", "reward": 0.0', '"error", "reward": null'))
+    results = read_results(study)
+    lead = results.leads("avg", "grpo", "raft")(0.95)
+    assert lead.mean == 0.5 and lead.low < 0
+    assert (
+        "at the end (missing verdicts: 80; avg@4 1.000 (0.500 to 1.000 possible))" in write_report(results).read_text()
+    )
+
+
 def test_sets_count_alike_however_many_problems_they_have():
-    right = np.array([[True, True]] * 30 + [[False, False]] * 10)
-    answers = Answers(right, 2.0 * right, np.array(["easy"] * 30 + ["hard"] * 10))
+    easy, hard = Graded(samples=2, correct=[2] * 30, rewards=[2.0] * 30), Graded(samples=2, correct=[0] * 10)
+    answers = Answers({"easy": easy, "hard": hard})
     for scores in (answers.avg, answers.solved):
         assert scores.mean() == pytest.approx(0.5) and scores.std() == pytest.approx(0)  # none varies within its set
     assert answers.reward.mean() == pytest.approx(1)
-    assert Answers(right, 2.0 * right, np.array(["one"] * 40)).avg.mean() == 0.75
+    assert Answers({"one": Graded(samples=2, correct=[2] * 30 + [0] * 10)}).avg.mean() == 0.75
 
 
 def test_the_report_states_results_claims_and_how_they_were_measured(study, few_plots):

@@ -25,7 +25,7 @@ from megarl.plugins.loader import terms
 from megarl.rewards.pool import Group, RewardPool, Verdict
 from megarl.rewards.scoring import Completion
 from megarl.rewards.unscored import score_evaluation, score_unscored
-from megarl.run.retention import best_step
+from megarl.run.best_checkpoint import best_step, possibly_best
 from megarl.runtime.messages import bounded_log
 from megarl.runtime.messages.harmful import Harmful
 from megarl.runtime.messages.terminal import accepting, findings_of
@@ -218,9 +218,9 @@ def test_an_evaluation_gains_nothing_by_truncation_in_a_run_or_in_batches():
 
 
 @pytest.mark.parametrize(("metric", "of"), [("eval/score", "eval"), ("eval/a/b/part/own.tidy", "eval/a/b")])
-def test_an_evaluation_without_verdicts_is_not_the_best(metric, of):
-    rows = [{"step": 1, metric: -2, f"{of}/undecided": 0.5}, {"step": 2, metric: 0, f"{of}/undecided": 1}]
-    assert best_step(metric, rows, {1, 2}) == 1
+def test_an_evaluation_without_verdicts_is_not_the_best_but_could_be(metric, of):
+    rows = [{"step": 1, metric: -2}, {"step": 2, f"{of}/missing_verdicts": 8}, {"step": 3, metric: -3}]
+    assert best_step(metric, rows, {1, 2, 3}) == 1 and possibly_best(metric, rows, {1, 2, 3}) == {1, 2}
 
 
 @pytest.mark.parametrize("name", ["grpo", "rloo", "reinforce_ada"])

@@ -3,10 +3,10 @@
 from collections import defaultdict
 from itertools import groupby
 from pathlib import Path
-from statistics import fmean
 from typing import NamedTuple
 
 from megarl.data.decontamination import digest
+from megarl.rewards.tally import tally
 from megarl.samples.reader import evaluation_file, read_samples
 from megarl.types import UserError
 
@@ -23,8 +23,8 @@ def read_pass_rates(evaluation: Path) -> dict[bytes, list[Evaluated]]:
     try:
         for (_, prompt_id), samples in groupby(read_samples(file), lambda row: (row.set, row.prompt_id)):
             first, *others = samples
-            judged = [row.correct for row in (first, *others) if row.is_judged]
-            rates[digest(first.prompt)].append(Evaluated(prompt_id, first.answer, fmean(judged) if judged else None))
+            rate = tally([first, *others]).pass_rate
+            rates[digest(first.prompt)].append(Evaluated(prompt_id, first.answer, rate))
     except OSError as error:
         raise UserError(
             f"--evaluation {evaluation}: {file.path} can't be read ({error.strerror}); name a megarl eval's run.dir"

@@ -22,7 +22,8 @@ SECTIONS = {
     "Results": (
         Chart(
             "Held-out accuracy",
-            "This is avg@k on held-out problems. Error bars are 95% confidence intervals over problems.",
+            "This is avg@k on held-out problems. Error bars are 95% confidence intervals over problems, widened "
+            "by any missing verdicts.",
             {r"eval/avg@(\d+)": "avg@{}"},
             "share",
         ),
@@ -54,9 +55,14 @@ SECTIONS = {
             {r"eval/data_source/(.+)/score": "{}"},
         ),
         Chart(
+            "Held-out samples without a verdict",
+            "These samples are left out of the held-out results.",
+            {"eval/missing_verdicts": "missing", "eval/abstentions": "abstained"},
+        ),
+        Chart(
             "Training accuracy",
-            "This is the fraction of correct samples per prompt, averaged over the step's prompts. Retiring or "
-            "skipping prompts biases it.",
+            "This is the fraction of correct samples per prompt, among those with a verdict, averaged over the step's "
+            "prompts. Retiring or skipping prompts biases it.",
             {"reward/pass_rate": "right", r"reward/pass_rate/(.+)": "{}"},
             "share",
         ),

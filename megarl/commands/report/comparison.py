@@ -1,18 +1,15 @@
 """Compare two evaluations problem by problem: those of two folders, or the first and the last of one run."""
 
-from collections import Counter
-from collections.abc import Hashable
 from dataclasses import dataclass
-from statistics import fmean
+from itertools import chain, compress
 from typing import Any
 
-import numpy as np
-
+from megarl.commands.report.pairing import Pair, gain_of, paired, values_of
 from megarl.commands.report.runs import Run
+from megarl.rewards.tally import count_abstentions, is_only_scored, tally
+from megarl.samples.figures import left_out
 from megarl.samples.reader import SampleFile, read_samples
 from megarl.samples.table import StoredGroup, StoredSample, by_prompt
-from megarl.study.statistics import difference
-from megarl.types import RewardStatus
 
 BYTES = 16_000_000  # of the responses in all comparisons of a page
 FIELDS = ("sample", "status", "reward", "tokens", "extracted", "reason", "response", "turns", "unread")
@@ -20,10 +17,10 @@ Side = tuple[int, SampleFile]  # the number of a run, and one of its evaluations
 
 
 @dataclass
-class Pair:
+class Measured:
     """A problem that both sides have measured."""
 
-    groups: tuple[StoredGroup, StoredGroup]
+    groups: Pair
     values: tuple[float, float]  # the shares of correct samples, or the mean scores
     is_score: bool
 
@@ -46,56 +43,53 @@ def comparisons(runs: list[Run]) -> list[dict[str, Any]]:
 
 def _compare(left: Side, baseline: list[StoredGroup], right: Side, budget: int) -> dict[str, Any]:
     compared = by_prompt(read_samples(right[1]))
-    repeated = {text for groups in (baseline, compared) for text, n in Counter(map(_text, groups)).items() if n > 1}
-    before = {_identity(group, repeated): group for group in baseline}
-    shared = [(before[key], group) for group in compared if (key := _identity(group, repeated)) in before]
-    rows = (row for groups in shared for group in groups for row in group)
-    unjudged = {row.set for row in rows if row.status is RewardStatus.SCORED}
-    pairs = []
-    for groups in shared:
-        is_score = any(group[0].set in unjudged for group in groups)
-        old, new = ([_value(row, is_score) for row in group if row.reward is not None] for group in groups)
-        if old and new:
-            pairs.append(Pair(groups, (fmean(old), fmean(new)), is_score))
-    sets = dict.fromkeys(pair.groups[1][0].set for pair in pairs)
+    pairs = paired(baseline, compared)
+    of_sets: dict[str, list[Pair]] = {}
+    for pair in pairs:
+        of_sets.setdefault(pair.after[0].set, []).append(pair)
+    sets, measured = [], []
+    for name, of_set in of_sets.items():
+        summary, problems = _of_set(name, of_set)
+        sets.append(summary)
+        measured += problems
     return {
         "sides": [{"run": number, "step": file.step} for number, file in (left, right)],
-        "sets": [_of_set(name, [pair for pair in pairs if pair.groups[1][0].set == name]) for name in sets],
-        "unpaired": len(baseline) + len(compared) - 2 * len(shared),
-        "unmeasured": len(shared) - len(pairs),
-        "problems": _problems(pairs, budget),
+        "sets": sets,
+        "unpaired": len(baseline) + len(compared) - 2 * len(pairs),
+        "unmeasured": len(pairs) - len(measured),
+        "problems": _problems(measured, budget),
     }
-
-
-def _text(group: StoredGroup) -> Hashable:
-    return group[0].prompt, *(image["digest"] for image in group[0].images or ())
-
-
-def _identity(group: StoredGroup, repeated: set[Hashable]) -> Hashable:
-    """Problems are paired by their text, since ids may be line numbers. Those with the same text also need one id."""
-    text, row = _text(group), group[0]
-    return (text, row.set, row.row_id or row.prompt_id) if text in repeated else text
 
 
 def _value(row: StoredSample, is_score: bool) -> float:
     return (row.reward or 0.0) if is_score else float(row.correct)
 
 
-def _of_set(name: str, pairs: list[Pair]) -> dict[str, Any]:
-    left, right = np.array([pair.values for pair in pairs]).T
-    change, is_score = difference(right[None], left[None]), pairs[0].is_score
-    return {
+def _of_set(name: str, pairs: list[Pair]) -> tuple[dict[str, Any], list[Measured]]:
+    """Return a set's row in the page's table, and its problems that both sides have measured."""
+    sides = [*zip(*pairs, strict=True)]
+    rows = [[*chain(*groups)] for groups in sides]
+    is_score = any(map(is_only_scored, rows))
+    before, after = (values_of(groups, is_score) for groups in sides)
+    gain, is_measured = gain_of(pairs, before, after), before.is_measured & after.is_measured
+    old, new = before.value[is_measured], after.value[is_measured]
+    values = zip(old.tolist(), new.tolist(), strict=True)
+    problems = [Measured(pair, both, is_score) for pair, both in zip(compress(pairs, is_measured), values, strict=True)]
+    summary = {
         "set": name,
         "is_score": is_score,
-        "values": [left.mean(), right.mean()],
-        "difference": change.shown("{:+.3f}") if is_score else change.shown("{:+.1f}", times=100),
-        "problems": len(pairs),
-        "worse": int((right < left).sum()),
-        "better": int((right > left).sum()),
+        "values": [old.mean(), new.mean()] if problems else [None, None],
+        "left_out": [left_out(tally(side).missing, count_abstentions(side, not is_score)) for side in rows],
+        "difference": gain.shown(is_score),
+        "conclusion": gain.conclusion,
+        "problems": gain.problems,
+        "worse": int((new < old).sum()),
+        "better": int((new > old).sum()),
     }
+    return summary, problems
 
 
-def _problems(pairs: list[Pair], budget: int) -> list[dict[str, Any]]:
+def _problems(pairs: list[Measured], budget: int) -> list[dict[str, Any]]:
     """List the problems, the largest change first. If the responses exceed the budget, each side shows only the one
     that explains the change, and the problems with the smallest changes show none."""
     fits = sum(_size(row) for pair in pairs for group in pair.groups for row in group) <= budget

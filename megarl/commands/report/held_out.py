@@ -5,15 +5,27 @@ from math import isclose
 
 import numpy as np
 
+from megarl.commands.report.pairing import Gain, gain_of, paired, values_of
 from megarl.commands.report.runs import WHOLE_BYTES, Run
 from megarl.monitoring.eval_results import metric_estimates
-from megarl.monitoring.pass_at_k import Estimate, estimate
+from megarl.monitoring.pass_at_k import Estimate
+from megarl.rewards.tally import Tally, tally
+from megarl.samples.figures import accuracy_names
 from megarl.samples.reader import SampleFile, read_samples, run_file
 from megarl.samples.table import StoredGroup, by_prompt, by_set
-from megarl.study.statistics import Interval, difference
 from megarl.types import Metrics
 
-Answers = dict[str, np.ndarray]  # set -> bool[problems, k]: which samples are right, in order of the problems' ids
+
+@dataclass(frozen=True)
+class SetResult:
+    """One set in one evaluation."""
+
+    groups: list[StoredGroup]
+    accuracy: Estimate
+
+    @property
+    def counts(self) -> Tally:
+        return tally(row for group in self.groups for row in group)
 
 
 @dataclass(frozen=True)
@@ -22,28 +34,32 @@ class Result:
 
     name: str
     k: int
-    before: Estimate
-    after: Estimate
-    gain: Interval
+    before: SetResult
+    after: SetResult
+    gain: Gain
 
 
 def add_intervals(run: Run) -> list[Result]:
     """Add METRIC/low and METRIC/high to the avg@k and pass@k of the run's evaluations; return each set's result."""
-    evaluations = []
+    ends: list[dict[str, SetResult]] = []  # the first evaluation, and the latest
     for metrics, file in _worth_reading(run):
         groups = by_prompt(read_samples(file))
-        if not (estimates := metric_estimates(groups)):
+        if not accuracy_names(metrics) or not (estimates := metric_estimates(groups)):
             continue
-        answers = Answers()
-        for name, of_set in by_set(groups).items():
-            if f"eval/{name}/avg@{len(of_set[0])}" in estimates:
-                answers[name] = np.array([[row.correct for row in group] for group in sorted(of_set, key=_id)])
-        evaluations.append(answers)
-        for metric, value in estimates.items():
+        accuracies = {name: estimates.get(f"eval/{name}/avg@{len(groups[0])}") for name in by_set(groups)}
+        sets = {
+            name: SetResult(own, accuracy) for name, own in by_set(groups).items() if (accuracy := accuracies[name])
+        }
+        ends = [*ends[:1], sets]
+        for metric, estimate in estimates.items():
             # If the values differ, the file lacks samples, or doesn't say to which set they belong.
-            if isclose(metrics.get(metric, -1), value.value, abs_tol=1e-6) and value.over_problems:
-                metrics[f"{metric}/low"], metrics[f"{metric}/high"] = value.over_problems
-    return _results(evaluations[0], evaluations[-1]) if len(evaluations) > 1 else []
+            if estimate.over_problems and isclose(metrics.get(metric, -1), estimate.value or 0, abs_tol=1e-6):
+                metrics[f"{metric}/low"], metrics[f"{metric}/high"] = estimate.over_problems
+    for metrics in run.rows:  # without its samples, an evaluation still has the range of its missing verdicts
+        for metric in (name for name in accuracy_names(metrics) if f"{name}/min" in metrics):
+            metrics.setdefault(f"{metric}/low", metrics[f"{metric}/min"])
+            metrics.setdefault(f"{metric}/high", metrics[f"{metric}/max"])
+    return _results(*ends) if len(ends) > 1 else []
 
 
 def _worth_reading(run: Run) -> list[tuple[Metrics, SampleFile]]:
@@ -56,16 +72,11 @@ def _worth_reading(run: Run) -> list[tuple[Metrics, SampleFile]]:
     return [found[i] for i in sorted({0, *best, len(found) - 1})]
 
 
-def _id(group: StoredGroup) -> str:
-    return group[0].prompt_id
-
-
-def _results(first: Answers, last: Answers) -> list[Result]:
+def _results(first: dict[str, SetResult], last: dict[str, SetResult]) -> list[Result]:
     results = []
     for name in first:
-        if name in last and first[name].shape == last[name].shape:
-            k = first[name].shape[1]
-            before, after = (estimate(answers[name].sum(axis=1), k, 1) for answers in (first, last))
-            gain = difference(*(answers[name].mean(axis=1)[None] for answers in (last, first)))
-            results.append(Result(name, k, before, after, gain))
+        if name in last and (pairs := paired(first[name].groups, last[name].groups)):
+            before, after = (values_of(groups, is_score=False) for groups in zip(*pairs, strict=True))
+            k = len(last[name].groups[0])
+            results.append(Result(name, k, first[name], last[name], gain_of(pairs, before, after)))
     return results

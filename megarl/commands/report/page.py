@@ -12,15 +12,26 @@ from plotly.offline import get_plotlyjs
 from megarl.commands.report.charts import charts
 from megarl.commands.report.comparison import comparisons
 from megarl.commands.report.eval_status import evaluation_facts
-from megarl.commands.report.held_out import Result, add_intervals
+from megarl.commands.report.held_out import Result, SetResult, add_intervals
 from megarl.commands.report.runs import Run
 from megarl.commands.report.samples import choose_samples
 from megarl.monitoring.alarm_rules import alarms, is_sft
-from megarl.monitoring.pass_at_k import Estimate
 from megarl.run.attempts import read_attempts
+from megarl.samples.figures import figure_of, left_out
 
 FILES = Path(__file__).parent / "browser"
-BROWSER = ("page.html", "page.css", "page.js", "charts.js", "episodes.js", "failures.js", "samples.js", "comparison.js")
+BROWSER = (
+    "page.html",
+    "page.css",
+    "page.js",
+    "address.js",
+    "charts.js",
+    "episodes.js",
+    "failures.js",
+    "samples.js",
+    "comparison.js",
+    "start.js",
+)
 NOT_COMPARED = ("run.dir",)
 GZIP_LEVEL = 4  # the default of 9 is many times slower on repetitive responses
 
@@ -72,23 +83,40 @@ def _summary(run: Run, results: list[Result], name: str) -> dict[str, Any]:
             match[1] or "": max(metrics.get(metric, 0) for metrics in run.rows)
             for metric, match in run.measured("eval/(?:(.+)/)?trained_prompts").items()
         },
+        "score": _score(run),
         "results": [
             {
                 "set": result.name,
                 "k": result.k,
-                "problems": result.after.problems,
-                "before": _bounds(result.before),
-                "after": _bounds(result.after),
-                "gain": result.gain.shown("{:+.1f}", times=100),
+                "problems": result.gain.problems,
+                "before": _accuracy(result.before),
+                "after": _accuracy(result.after),
+                "gain": result.gain.shown(is_score=False),
+                "conclusion": result.gain.conclusion,
             }
             for result in results
         ],
     }
 
 
-def _bounds(estimate: Estimate) -> list[float]:
-    """Return the value, and its interval if it has one."""
-    return [estimate.value, *(estimate.over_problems or ())]
+def _score(run: Run) -> str | None:
+    """Return the first and the last mean score on the held-out problems, if there are two evaluations."""
+    evaluations = [metrics for metrics in run.rows if "eval/prompts" in metrics]
+    if len(evaluations) < 2:
+        return None
+    before, after = (figure_of(metrics, "eval/score") or "none" for metrics in (evaluations[0], evaluations[-1]))
+    return f"{before} → {after}"
+
+
+def _accuracy(result: SetResult) -> dict[str, Any]:
+    """Return a set's accuracy with its interval, and with its possible range if verdicts are missing."""
+    accuracy, counts = result.accuracy, result.counts
+    return {
+        "value": accuracy.value,
+        "interval": accuracy.over_problems,
+        "possible": None if accuracy.is_exact else (accuracy.minimum, accuracy.maximum),
+        "left_out": left_out(counts.missing, counts.abstained),
+    }
 
 
 def _settings(runs: list[Run]) -> list[tuple[str, list[Any]]]:

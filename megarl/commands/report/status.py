@@ -24,6 +24,7 @@ from megarl.runtime.files import holder
 from megarl.runtime.messages.log import DAMAGE_FILE
 from megarl.runtime.messages.terminal import printable
 from megarl.runtime.storage.records import config_file
+from megarl.samples.figures import ABSTENTIONS, MISSING, figure_of, left_out
 from megarl.types import Metrics, UserError
 from megarl.workers.services.waits import read_waits
 
@@ -156,11 +157,9 @@ def _alarms(run: Run) -> list[str]:
 
 
 def _evaluation(row: Metrics) -> Metrics:
-    results = {
-        name.removeprefix("eval/"): row[name]
-        for name in row
-        if name.startswith(("eval/avg@", "eval/pass@", "eval/maj@"))
-    }
+    names = [name for name in row if name.startswith(("eval/avg@", "eval/pass@", "eval/maj@"))]
+    names += [name for name in (f"eval/{MISSING}", f"eval/{ABSTENTIONS}") if row.get(name)]
+    results = {name.removeprefix("eval/"): row[name] for name in names}
     accuracy = next((name for name in row if name.startswith("eval/avg@")), "")
     results |= {label: row[name] for name, label in shown_scores(row, "eval/score", accuracy).items()}
     if "eval/trained_prompts" in row:
@@ -174,6 +173,23 @@ def _go_on(command: str, run: Run) -> str:
     again = shlex.join(["megarl", command, str(config_file(folder)), *moved, "--resume"])
     stop = folder / "STOP"
     return f"{shlex.join(['rm', str(stop)])} && {again}" if stop.exists() else again
+
+
+def _evaluation_sentences(first: Metrics, last: Metrics) -> Iterator[tuple[str, str]]:
+    ends = [first] if first is last else [first, last]
+    names = dict.fromkeys(name.removesuffix("/min").removesuffix("/max") for name in last)
+    results = []
+    for name in names:
+        figures = [figure_of(evaluation, name) for evaluation in ends]
+        if all(figures) and name not in ("step", "trained_prompts", MISSING, ABSTENTIONS):
+            results.append(f"{name} {' -> '.join(map(str, figures))}")
+    steps = f"step {last['step']}" if first is last else f"steps {first['step']} and {last['step']}"
+    yield "evaluation", f"{', '.join(results)} ({steps})"
+    for evaluation in ends:
+        if counts := left_out(evaluation.get(MISSING, 0), evaluation.get(ABSTENTIONS, 0)):
+            yield "left out", f"{counts} (step {evaluation['step']})"
+    if "trained_prompts" in last:
+        yield "overlap", f"{last['trained_prompts']:.0f} of the evaluation problems are also trained on"
 
 
 def _sentences(status: Status) -> Iterator[tuple[str, str]]:
@@ -193,15 +209,7 @@ def _sentences(status: Status) -> Iterator[tuple[str, str]]:
     if status.metrics:
         yield "last step", in_short(status.metrics)
     if status.evaluations:
-        first, last = status.evaluations[0], status.evaluations[-1]
-        names = [name for name in last if name in first and name not in ("step", "trained_prompts")]
-        if first is last:
-            yield "evaluation", f"{', '.join(f'{name} {last[name]:.3f}' for name in names)} (step {last['step']})"
-        else:
-            results = [f"{name} {first[name]:.3f} -> {last[name]:.3f}" for name in names]
-            yield "evaluation", f"{', '.join(results)} (steps {first['step']} and {last['step']})"
-        if "trained_prompts" in last:
-            yield "overlap", f"{last['trained_prompts']:.0f} of the evaluation problems are also trained on"
+        yield from _evaluation_sentences(status.evaluations[0], status.evaluations[-1])
     else:
         yield "evaluation", "none so far; data.eval names the held-out problems of a run"
     yield "checkpoint", status.checkpoint or "none yet"

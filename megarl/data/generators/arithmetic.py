@@ -7,7 +7,7 @@ policy gradient thus has something to prefer, in a model small enough to train i
 
 import hashlib
 import random
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from dataclasses import dataclass
 from fractions import Fraction
 from typing import TYPE_CHECKING
@@ -26,6 +26,7 @@ _TOKENS = [PAD, EOS, UNKNOWN, *"0123456789", *"+=x;~", *_LATEX]
 VOCABULARY = _TOKENS + [f"<unused_{i}>" for i in range(32 - len(_TOKENS))]  # 32 tokens divide evenly over ranks
 
 STYLE_WEIGHTS = {"direct": 0.20, "scratchpad": 0.30, "sloppy": 0.50}
+_MOST_DRAWS = 2000  # for one new problem
 _SUMMANDS = {
     1: (range(10), range(10)),
     2: (range(10), range(10, 100)),
@@ -50,7 +51,8 @@ def problems(seed: int, count: int, split: str, levels: Sequence[int] = LEVELS) 
     """Return `count` problems of a split. They depend on the arguments alone.
 
     The levels take turns; a level may be listed more than once. A question belongs to one split whatever the seed, so
-    training and test sets never overlap. Problems are drawn independently: a long list of a low level repeats some.
+    training and test sets never overlap. Training problems are drawn independently, so a long list of a low level
+    repeats some. Test problems don't repeat: a level that has no more of them drops out, and the list ends if all do.
     """
     if split not in SPLITS:
         raise ValueError(f"split: {split!r} is not one of {', '.join(SPLITS)}")
@@ -58,11 +60,25 @@ def problems(seed: int, count: int, split: str, levels: Sequence[int] = LEVELS) 
         raise ValueError(f"levels: {list(levels)} is not a non-empty selection of {list(LEVELS)}")
     rng = random.Random(f"{split} {seed}")
     drawn: list[Problem] = []
-    while len(drawn) < count:
-        problem = rng.choice((_addition, _equation))(rng, levels[len(drawn) % len(levels)])
-        if split_of(problem.question) == split:
+    asked: set[str] = set()  # the test questions so far
+    levels = [*levels]
+    while levels and len(drawn) < count:
+        level = levels[len(drawn) % len(levels)]
+        if problem := _new_problem(rng, level, split, asked):
             drawn.append(problem)
+            asked.update([problem.question] if split == "test" else [])
+        else:
+            levels.remove(level)
     return drawn
+
+
+def _new_problem(rng: random.Random, level: int, split: str, asked: Set[str]) -> Problem | None:
+    """Draw a problem of this level and split that isn't among the questions `asked`; None if they seem used up."""
+    for _ in range(_MOST_DRAWS):
+        problem = rng.choice((_addition, _equation))(rng, level)
+        if split_of(problem.question) == split and problem.question not in asked:
+            return problem
+    return None
 
 
 def split_of(question: str) -> str:

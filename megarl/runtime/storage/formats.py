@@ -198,6 +198,28 @@ def migrate_first_step(folder: Path, metrics: dict[str, Any]) -> dict[str, Any]:
     return metrics
 
 
+def migrate_missing_verdicts(metrics: dict[str, Any]) -> dict[str, Any]:
+    """Return a row of metrics with the ranges of its evaluation. Up to format 6, a missing verdict counted as wrong.
+
+    Only the share of such samples was recorded, so the ranges may be wider than today's.
+    """
+    if not metrics.get("eval/undecided") or "eval/missing_verdicts" in metrics:
+        return metrics
+    metrics = dict(metrics)
+    k = next((int(name.partition("@")[2]) for name in metrics if re.fullmatch(r"eval/avg@\d+", name)), 1)
+    for of_set in [name.removesuffix("/undecided") for name in metrics if re.fullmatch("eval/(.+/)?undecided", name)]:
+        if not (share := metrics[f"{of_set}/undecided"]):
+            continue
+        metrics[f"{of_set}/missing_verdicts"] = max(1, round(share * metrics.get(f"{of_set}/prompts", 0) * k))
+        for figure, most_gain in (("avg", share), ("pass", share * k), ("maj", share * k)):
+            if (name := f"{of_set}/{figure}@{k}") in metrics:
+                metrics |= {f"{name}/min": metrics[name], f"{name}/max": min(1.0, metrics[name] + most_gain)}
+        if share == 1:  # its figures were 0
+            unmeasured = rf"{re.escape(of_set)}/(\w+@\d+|score|part/.+)"
+            metrics = {name: value for name, value in metrics.items() if not re.fullmatch(unmeasured, name)}
+    return metrics
+
+
 def migrate_image(fields: list[Any]) -> Image:
     """Return an image of the journal. Format 3 stored four fields, and always discarded the alpha channel."""
     return Image(*fields) if len(fields) > 4 else replace(Image(*fields), discards_alpha=True)
@@ -262,7 +284,8 @@ def _has_same_sources(record: Inputs, now: Inputs) -> bool:
     has_images = any(name.endswith(" (images)") for name in record)  # whose files are not among the sources
     if has_images and record.get(WRITTEN_BY) == version_line():
         return False
-    return bool(before) and before == today and UNKNOWN_SOURCE not in before
+    is_built_in = not before and record.get(KEY) == "6"  # the built-in test set then had repeats
+    return (bool(before) or is_built_in) and before == today and UNKNOWN_SOURCE not in before
 
 
 def other_problems(record: Inputs, now: Inputs) -> list[str]:

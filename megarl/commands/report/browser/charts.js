@@ -39,7 +39,7 @@ function traces(figure, line) {
   const trace = {
     x: take(places[line.run][view.axis]),
     y: smooth ? averaged(y) : y,
-    customdata: take(run.steps).map((step) => [line.run, step]),
+    customdata: take(run.steps).map((step) => [line.run, step, line.metric.startsWith("eval/") ? "eval" : "step"]),
     name: (name.join(" · ") || line.label).replaceAll("&", "&amp;").replaceAll("<", "&lt;"), // Plotly reads HTML here
     mode: points.length > 25 || chart.stacked ? "lines" : "lines+markers",
     line: { color, dash, width: 2 },
@@ -91,12 +91,24 @@ function draw(figure) {
     const zoomed = "xaxis.range[0]" in change;
     if (!zoomed && !("xaxis.autorange" in change)) return;
     view.range = zoomed ? [change["xaxis.range[0]"], change["xaxis.range[1]"]] : null;
-    drawAll();
+    changeView();
   });
-  figure.plot.on("plotly_click", ({ points }) => {
-    const [run, step] = points[0].customdata;
-    showSamples(runs.length > 1 ? { run, step } : { step });
+  figure.plot.on("plotly_click", ({ points, event }) => {
+    const [run, step, kind] = nearestPoint(figure.plot, points, event).customdata;
+    showSamples(runs.length > 1 ? { run, step, kind } : { step, kind });
   });
+}
+
+// Plotly reports a point of every line at the pointer's step.
+function nearestPoint(plot, points, { clientX, clientY }) {
+  const { left, top } = plot.querySelector(".nsewdrag").getBoundingClientRect();
+  const distance = ({ x, y, xaxis, yaxis }) => Math.hypot(left + xaxis.d2p(x) - clientX, top + yaxis.d2p(y) - clientY);
+  return points.reduce((nearest, point) => (distance(point) < distance(nearest) ? point : nearest));
+}
+
+function changeView() {
+  remember("charts");
+  drawAll();
 }
 
 let drawing;
@@ -160,12 +172,29 @@ function showControls() {
   const windows = [1, 5, 10, 25, 50, 100].filter((steps) => steps === 1 || 4 * steps <= longest);
   const option = (steps) => make("option", { value: steps }, steps === 1 ? "none" : `${steps} steps`);
   $("window").append(...windows.map(option));
-  $("window").value = view.window = windows.findLast((steps) => steps === 1 || 20 * steps <= longest);
-  $("window").onchange = ({ target }) => { view.window = Number(target.value); drawAll(); };
+  const usualWindow = windows.findLast((steps) => steps === 1 || 20 * steps <= longest);
+  $("window").onchange = ({ target }) => { view.window = Number(target.value); changeView(); };
   if (!sum(runs.flatMap((run) => run.generated))) $("axis").querySelector("[value=samples]").remove();
-  $("axis").onchange = ({ target }) => { view.axis = target.value; view.range = null; drawAll(); };
+  $("axis").onchange = ({ target }) => { view.axis = target.value; view.range = null; changeView(); };
   matchMedia("(prefers-color-scheme: dark)").onchange = () => drawAll();
   if (runs.length > 1) $("legend").append(...runs.map(toggle));
+  remembered.push({
+    write: () => [
+      ["axis", view.axis !== "steps" && view.axis],
+      ["smoothing", view.window !== usualWindow && view.window],
+      ["range", view.range?.join()],
+      ...[...view.hidden].map((run) => ["hide", String(run)]),
+    ],
+    read(given) {
+      const [axis, smoothing, range] = [given.get("axis"), Number(given.get("smoothing")), given.get("range")];
+      $("axis").value = view.axis = [...$("axis").options].some(({ value }) => value === axis) ? axis : "steps";
+      $("window").value = view.window = windows.includes(smoothing) ? smoothing : usualWindow;
+      view.range = range?.split(",").map(Number) ?? null;
+      view.hidden = new Set(given.getAll("hide").map(Number));
+      [...$("legend").children].forEach((button, run) => (button.ariaPressed = String(!view.hidden.has(run))));
+      drawAll();
+    },
+  });
 }
 
 function toggle(_, run) {
@@ -173,11 +202,10 @@ function toggle(_, run) {
   button.onclick = () => {
     if (!view.hidden.delete(run)) view.hidden.add(run);
     button.ariaPressed = String(!view.hidden.has(run));
-    drawAll();
+    changeView();
   };
   return button;
 }
 
 showControls();
 showCharts();
-drawAll();

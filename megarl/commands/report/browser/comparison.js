@@ -6,7 +6,7 @@ const sideName = ({ run, step }) => {
   return [...(runs.length > 1 ? named(run) : []), ...when];
 };
 const changeOf = ({ values: [before, after] }) => after - before;
-const valueText = (value, isScore) => (isScore ? value.toFixed(3) : percent(value));
+const valueText = (value, isScore) => (value === null ? "?" : isScore ? value.toFixed(3) : percent(value));
 const cells = (tag, contents) => contents.map((content) => make(tag, {}, content));
 
 function changeText(problem) {
@@ -15,17 +15,33 @@ function changeText(problem) {
   return make("span", { className: "status", style: { color: change > 0 ? GREEN : RED } }, change > 0 ? `+${text}` : text);
 }
 
+function conclusionOf({ set, conclusion, left_out: leftOut }, sides) {
+  const [first, second] = sides.map(sideName), isDecided = ["better", "worse"].includes(conclusion);
+  const sentence = isDecided
+    ? [...second, ` is ${CONCLUSIONS[conclusion]} than `, ...first]
+    : [...second, " against ", ...first, `: ${CONCLUSIONS[conclusion]}`];
+  const caveats = leftOut.flatMap((counts, i) => (counts ? [make("div", { className: "caveat" }, sideName(sides[i]), `: ${counts}`)] : []));
+  return make("div", { className: "conclusion" }, make("b", {}, set ? `On ${set}, ` : "", sentence, "."), caveats);
+}
+
 function setsTable({ sides, sets, unpaired, unmeasured }) {
-  const head = ["set", "problems", ...sides.map(sideName), "paired difference [95% interval]", "worse", "better"];
+  const [first, second] = sides;
+  const head = [
+    "set", "problems", sideName(first), sideName(second),
+    [...sideName(second), " minus ", ...sideName(first), " [95% interval]"],
+    ["problems worse in ", ...sideName(second)], "better",
+  ];
   const line = (set) => make("tr", {}, cells("td", [
     set.set, count(set.problems), ...set.values.map((value) => valueText(value, set.is_score)),
     make("b", {}, set.is_score ? `${set.difference} in mean score` : `${set.difference} points`),
     count(set.worse), count(set.better),
   ]));
+  const table = make("div", { className: "wide" }, make("table", {}, make("tr", {}, cells("th", head)), sets.map(line)));
   return make("div", { className: "card" },
-    sets.length ? make("table", {}, make("tr", {}, cells("th", head)), sets.map(line)) : "No problem is in both evaluations.",
+    sets.map((set) => conclusionOf(set, sides)),
+    sets.length ? table : "No problem is in both evaluations.",
     factLine([
-      "The interval covers the choice of problems and samples, not of a training seed. Samples without a verdict don't count.",
+      "The interval covers the choice of problems and samples, and any missing verdicts, but not the choice of a training seed.",
       unpaired && `${count(unpaired)} problems are on one side only.`,
       unmeasured && `${count(unmeasured)} problems have no verdict on one side.`,
     ]));
@@ -48,52 +64,95 @@ function bothSides(problem, sides) {
   ];
 }
 
+// What the reader has chosen: a comparison, a column to sort its problems by, and one of them by its number.
+const BY_CHANGE = 3;
+const compared = { number: 0, column: BY_CHANGE, direction: 1, problem: null };
+
+// The table's buttons stay in place when one is pressed, so that the keyboard keeps its focus.
 function problemsBrowser({ sides, problems }) {
-  const columns = [
-    ["problem", (problem) => problem.id],
-    ...sides.map((side, i) => [sideName(side), (problem) => problem.values[i]]),
-    ["change", changeOf],
-  ];
-  const table = make("table"), detail = make("article", { className: "card" });
-  const more = make("button", { onclick: () => { listed += LISTED; list(); } }, "more problems");
   const byId = new Intl.Collator("en", { numeric: true }).compare;
-  let column = columns.length - 1, direction = 1, listed = LISTED, chosen;
-  function sort(by) {
-    [column, direction] = [by, by === column && chosen ? -direction : 1];
-    const key = columns[column][1];
-    problems.sort((left, right) => direction * (column ? key(left) - key(right) : byId(key(left), key(right))));
-    choose(problems[0]);
-  }
-  function choose(problem) {
-    chosen = problem;
-    detail.replaceChildren(...bothSides(problem, sides));
-    list();
-  }
-  function list() {
-    const order = direction > 0 ? "ascending" : "descending";
-    const heading = ([title], i) => make("th", { ariaSort: i === column ? order : "none" },
-      make("button", { onclick: () => sort(i) }, [title].flat().map((part) => part.cloneNode?.(true) ?? part)));
-    const line = (problem) => make("tr", { ariaCurrent: String(problem === chosen), onclick: () => choose(problem) }, cells("td", [
+  const byValue = (key) => (left, right) => key(left) - key(right);
+  const columns = [
+    ["problem", (left, right) => byId(left.id, right.id)],
+    ...sides.map((side, i) => [sideName(side), byValue((problem) => problem.values[i])]),
+    ["change", byValue(changeOf)],
+  ];
+  const headings = columns.map(([title], i) => make("th", {}, make("button", { onclick: () => sortBy(i) }, title)));
+  const body = make("tbody"), detail = make("article", { className: "card" });
+  const more = make("button", { onclick: () => listMore().querySelector("button").focus() }, "more problems");
+  let order = []; // the problems' numbers
+  function line(number) {
+    const problem = problems[number];
+    return make("tr", { onclick: () => { choose(number); remember("comparison"); } }, cells("td", [
       make("button", {}, make("small", {}, problem.id), make("div", {}, problem.prompt.slice(0, 120))),
       ...problem.values.map((value) => valueText(value, problem.is_score)), changeText(problem),
     ]));
-    table.replaceChildren(make("tr", {}, columns.map(heading)), ...problems.slice(0, listed).map(line));
-    more.hidden = listed >= problems.length;
   }
-  sort(column);
+  function listMore() {
+    const lines = order.slice(body.rows.length, body.rows.length + LISTED).map(line);
+    body.append(...lines);
+    more.hidden = body.rows.length >= order.length;
+    return lines[0];
+  }
+  function choose(number) {
+    compared.problem = number;
+    const place = order.indexOf(number ?? order[0]);
+    while (body.rows.length <= place) listMore();
+    [...body.rows].forEach((row, i) => (row.ariaCurrent = String(i === place)));
+    detail.replaceChildren(...bothSides(problems[order[place]], sides));
+  }
+  function list() {
+    const { column, direction } = compared, compare = columns[column][1];
+    order = [...problems.keys()].sort((left, right) => direction * compare(problems[left], problems[right]));
+    headings.forEach((heading, i) => (heading.ariaSort = i !== column ? "none" : direction > 0 ? "ascending" : "descending"));
+    body.replaceChildren();
+    choose(problems[compared.problem] ? compared.problem : null);
+  }
+  function sortBy(column) {
+    Object.assign(compared, { column, direction: column === compared.column ? -compared.direction : 1, problem: null });
+    list();
+    remember("comparison");
+  }
+  list();
+  const table = make("table", {}, make("thead", {}, make("tr", {}, headings)), body);
   return make("div", { id: "problems" }, make("div", { className: "card" }, table, more), detail);
 }
 
 function showComparisons() {
   if (!comparisons.length) return;
   const body = make("div");
-  const show = (comparison) =>
+  function show() {
+    const comparison = comparisons[compared.number];
+    choice.value = compared.number;
     body.replaceChildren(setsTable(comparison), comparison.problems.length ? problemsBrowser(comparison) : "");
+    const chosen = body.querySelector("tr[aria-current=true]");
+    if (compared.problem !== null) $("problems").firstChild.scrollTop = chosen.offsetTop - 80;
+  }
+  function onchange() {
+    Object.assign(compared, { number: Number(choice.value), problem: null });
+    show();
+    remember("comparison");
+  }
   const options = comparisons.map(({ sides }, value) => make("option", { value }, runs[sides[1].run].name));
-  const choice = make("select", { ariaLabel: "Compared run", onchange: () => show(comparisons[choice.value]) }, options);
+  const choice = make("select", { ariaLabel: "Compared run", onchange }, options);
   $("comparison").append(make("h2", {}, "By problem ", comparisons.length > 1 ? choice : ""), body);
   if (runs.length === 1) $("charts").after($("comparison"));
-  show(comparisons[0]);
+  remembered.push({
+    write: () => [
+      ["compared", compared.number],
+      ["sort", compared.column !== BY_CHANGE && String(compared.column)],
+      ["descending", compared.direction < 0 && 1],
+      ["problem", compared.problem?.toString()],
+    ],
+    read(given) {
+      const below = (name, limit) => (/^\d+$/.test(given.get(name)) && given.get(name) < limit ? Number(given.get(name)) : null);
+      compared.number = below("compared", comparisons.length) ?? 0;
+      compared.column = below("sort", BY_CHANGE) ?? BY_CHANGE;
+      compared.direction = given.has("descending") ? -1 : 1;
+      compared.problem = below("problem", comparisons[compared.number].problems.length);
+      show();
+    },
+  });
 }
 
 showComparisons();

@@ -21,7 +21,7 @@ function showFailures() {
   const line = ([failure, members]) => {
     const masked = members.filter((row) => row.reward === null).length;
     const example = detailOf(members[0]) ?? "";
-    const onclick = () => { filter([["failure", failure]]); $("samples").scrollIntoView({ behavior: "smooth" }); };
+    const onclick = () => { filter([["failure", failure]]); visit("samples"); };
     return make("tr", {},
       make("td", {}, `${percent(members.length / rows.length)} (${count(members.length)})`),
       make("td", {}, failure, make("div", { className: "muted" }, failure.endsWith(example) ? "" : `e.g. ${example}`)),

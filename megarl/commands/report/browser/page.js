@@ -15,6 +15,13 @@ const MEANINGS = {
   answer: GREEN, "token limit": ORANGE, "round limit": YELLOW, outage: GRAY, "setup failure": OLIVE,
   "worker death": RED, "grading failure": CYAN,
 };
+const CONCLUSIONS = {
+  better: "significantly better",
+  worse: "significantly worse",
+  "not significant": "no significant difference",
+  incomplete: "undecided, as verdicts are missing",
+  "too few problems": "too few problems to tell",
+};
 const colorOf = (run) => COLORS[run % COLORS.length];
 const $ = (id) => document.getElementById(id);
 const sum = (values) => values.reduce((total, value) => total + value, 0);
@@ -39,8 +46,10 @@ function duration(seconds) {
   return minutes < 90 ? `${minutes} min` : `${Math.floor(minutes / 60)} h ${minutes % 60} min`;
 }
 
+const sharesOf = ({ value, interval, possible }) => [value ?? 0, ...(interval ?? []), ...(possible ?? [])];
+
 function showRuns() {
-  const shares = runs.flatMap((run) => run.results.flatMap(({ before, after }) => [...before, ...after]));
+  const shares = runs.flatMap((run) => run.results.flatMap(({ before, after }) => [before, after].flatMap(sharesOf)));
   const top = [0.05, 0.1, 0.2, 0.5, 1].find((limit) => Math.max(0, ...shares) <= limit);
   $("runs").append(...runs.map((run, i) => {
     if (run.evaluation) {
@@ -57,8 +66,13 @@ function showRuns() {
       make("h3", {}, named(i)),
       factLine([run.recipe, run.model, run.data, steps, ...work, overlap]),
       attempts(run),
-      results.length ? results : make("p", { className: "muted" }, "A comparison needs two evaluations (data.eval)."));
+      results.length ? results : withoutAccuracy(run));
   }));
+}
+
+function withoutAccuracy({ score }) {
+  if (score) return make("p", {}, "Mean held-out score: ", make("b", {}, score));
+  return make("p", { className: "muted" }, "A comparison needs two evaluations (data.eval).");
 }
 
 function attempts({ restarts, goodput, wall }) {
@@ -69,24 +83,33 @@ function attempts({ restarts, goodput, wall }) {
   return make("details", { className: "muted" }, make("summary", {}, facts), restarts.map((one) => make("div", {}, one)));
 }
 
-function outcome({ set, k, problems, before, after, gain }, trained, top, color) {
+function outcome({ set, k, problems, before, after, gain, conclusion }, trained, top, color) {
   const copies = trained[set] ?? (Object.keys(trained).length === 1 && trained[""]); // a single set has only the total
   const kind = copies ? `problems (${count(copies)} of them trained on)` : "held-out problems";
-  const gained = `${gain} points on ${problems} ${kind}, ${k} samples each`;
+  const gained = `${gain} points on ${problems} ${kind}, ${k} samples each: ${CONCLUSIONS[conclusion]}`;
+  const valueOf = ({ value }) => (value === null ? "?" : percent(value));
   return [
     make("div", {},
-      make("div", { className: "big" }, percent(after[0])),
-      make("small", {}, `from ${percent(before[0])}`)),
+      make("div", { className: "big" }, valueOf(after)),
+      make("small", {}, `from ${valueOf(before)}`)),
     make("div", {},
       make("div", { className: "scale" },
         make("div", { className: "track" }), onScale(before, top, "var(--muted)"), onScale(after, top, color),
         make("span", { className: "limit" }, "0"),
         make("span", { className: "limit", style: { right: 0 } }, percent(top))),
-      make("small", {}, set ? `${set}: ${gained}` : gained)),
+      make("small", {}, set ? `${set}: ${gained}` : gained),
+      leftOut("Before", before), leftOut("After", after)),
   ];
 }
 
-function onScale([value, low, high], top, color) {
+function leftOut(when, { left_out: counts, possible }) {
+  const range = possible ? `; ${possible.map(percent).join(" to ")} is possible` : "";
+  return counts ? make("div", { className: "caveat" }, `${when}: ${counts}${range}`) : [];
+}
+
+function onScale({ value, interval }, top, color) {
+  if (value === null) return [];
+  const [low, high] = interval ?? [];
   const at = (share) => `${(100 * share) / top}%`;
   const mark = (className, title, style) => make("div", { className, title, style });
   const point = mark("point", percent(value), { left: at(value), borderColor: color });

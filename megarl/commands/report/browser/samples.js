@@ -21,21 +21,22 @@ const status = (row) => make("span", { className: "status", style: { color: colo
 for (const row of rows) row.failure = failureOf(row);
 
 function place(row) {
-  if (runs[row.run].evaluation) return [...(runs.length > 1 ? [dot(colorOf(row.run))] : []), "evaluation"];
-  const step = row.kind === "eval" ? `held out, after step ${row.step}` : `step ${row.step}`;
-  return [...(runs.length > 1 ? [dot(colorOf(row.run))] : []), step];
+  const run = runs.length > 1 ? [...named(row.run), ", "] : [];
+  if (runs[row.run].evaluation) return [...run, "evaluation"];
+  return [...run, row.kind === "eval" ? `held out, after step ${row.step}` : `step ${row.step}`];
 }
 
-// The address holds the form's values: a link shows what its sender saw.
-function remember() {
-  const wanted = new URLSearchParams([...new FormData(form)].filter(([, value]) => value));
-  history.replaceState(null, "", `#${wanted}`);
-  return wanted;
+const chosenFilters = () => [...new FormData(form)].filter(([, value]) => value);
+
+// The search text as a pattern that ignores case; null without one.
+function searched(flags = "") {
+  const text = fields.text.value.trim();
+  return text ? new RegExp(text.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&"), `i${flags}`) : null;
 }
 
+// Tests a sample against all filters but those of its verdict and ending, whose controls show what they would find.
 function matching(wanted) {
-  const text = (wanted.get("text") ?? "").toLowerCase(), statuses = wanted.getAll("status");
-  const equal = ["run", "kind", "step", "prompt", "ending", "failure"].filter((name) => wanted.has(name));
+  const text = searched(), equal = ["run", "kind", "step", "prompt", "failure"].filter((name) => wanted.has(name));
   const bound = (name, otherwise) => Number(wanted.get(name) ?? otherwise);
   const within = (name, value) => {
     if (value === null) return !wanted.has(`${name}_from`) && !wanted.has(`${name}_to`);
@@ -43,24 +44,38 @@ function matching(wanted) {
   };
   return (row) =>
     equal.every((name) => String(row[name]) === wanted.get(name)) &&
-    (!statuses.length || statuses.includes(row.status)) &&
     (!wanted.has("by_token") || row.by_token) &&
     within("tokens", row.tokens) &&
     within("reward", row.reward) &&
-    (!text || row.response.toLowerCase().includes(text) || textOf(row).toLowerCase().includes(text));
+    (!text || text.test(row.response) || text.test(textOf(row)) || text.test(samples.prompts[row.prompt][0]));
 }
 
-function search() {
-  found = rows.filter(matching(remember()));
+function search(firstPage = 0) {
+  const wanted = new URLSearchParams(chosenFilters()), statuses = wanted.getAll("status");
+  const hasStatus = (row) => !statuses.length || statuses.includes(row.status);
+  const hasEnding = (row) => !wanted.has("ending") || row.ending === wanted.get("ending");
+  const candidates = rows.filter(matching(wanted));
+  showCounts(candidates.filter(hasEnding), candidates.filter(hasStatus));
+  found = candidates.filter((row) => hasStatus(row) && hasEnding(row));
   const order = fields.order.value, by = order.replace("-", "");
   const unmeasuredLast = (one, other) => (one[by] === null) - (other[by] === null);
   if (order) found.sort((one, other) => unmeasuredLast(one, other) || (one[by] - other[by]) * (order === by ? 1 : -1));
-  showPage(0);
+  showPage(firstPage);
   showSample(fields.sample.value ? rows[fields.sample.value] : found[0]);
 }
 
+function showCounts(forStatuses, forEndings) {
+  const byStatus = Map.groupBy(forStatuses, (row) => row.status), byEnding = Map.groupBy(forEndings, (row) => row.ending);
+  for (const label of $("statuses").children) {
+    label.lastChild.textContent = count(byStatus.get(label.control.value)?.length ?? 0);
+  }
+  for (const option of [...fields.ending.options].slice(1)) {
+    option.text = `ending: ${endingOf({ ending: option.value })} (${count(byEnding.get(option.value)?.length ?? 0)})`;
+  }
+}
+
 // Resets the form and fills it with pairs of a field's name and value.
-function filter(wanted) {
+function filter(wanted, firstPage = 0) {
   form.reset();
   fields.prompt.value = fields.sample.value = fields.failure.value = "";
   for (const [name, value] of wanted) {
@@ -69,28 +84,31 @@ function filter(wanted) {
       else field.value = value;
     }
   }
-  search();
+  search(firstPage);
 }
 
-// Shows the samples of a run's step, or of the nearest step that has some here.
+// Shows a run's training or held-out samples of a step, or of the nearest step that has some here.
 function showSamples({ step, ...others }) {
-  const steps = rows.filter((row) => others.run === undefined || row.run === others.run).map((row) => row.step);
+  const steps = rows.filter((row) => Object.entries(others).every(([name, value]) => row[name] === value)).map((row) => row.step);
   const nearest = steps.reduce((best, one) => (Math.abs(one - step) < Math.abs(best - step) ? one : best), Infinity);
-  filter(Object.entries({ step: nearest, ...others }));
-  $("samples").scrollIntoView({ behavior: "smooth" });
+  filter(Object.entries(steps.length ? { step: nearest, ...others } : others));
+  visit("samples");
 }
 
 function showPage(number) {
-  page = number;
   const pages = Math.ceil(found.length / PAGE);
+  page = Math.max(0, Math.min(number, pages - 1));
+  remember("samples");
   const about = samples.is_estimate ? "about " : "";
   const chosen = samples.total > rows.length ? `, sampled at random from ${about}${count(samples.total)}` : "";
   const prompt = fields.prompt.value ? "one prompt: " : fields.failure.value && `${fields.failure.value}: `;
   $("count").textContent = `${prompt}${count(found.length)} of ${count(rows.length)}${chosen}`;
   $("pages").hidden = pages < 2;
   $("pages").querySelector("span").textContent = `${count(page + 1)} of ${count(pages)}`;
-  $("previous").disabled = page === 0;
-  $("next").disabled = page + 1 >= pages;
+  $("previous").ariaDisabled = String(page === 0); // a disabled button would lose the focus
+  $("next").ariaDisabled = String(page + 1 >= pages);
+  $("narrowed").hidden = !prompt;
+  $("narrowed").textContent = `${fields.prompt.value ? "one prompt" : "one failure"} ✕`;
   $("list").scrollTop = 0;
   $("list").replaceChildren(...found.slice(page * PAGE, (page + 1) * PAGE).map((row) =>
     make("button", { value: row.id, onclick: () => choose(row) },
@@ -102,7 +120,7 @@ function showPage(number) {
 
 function choose(row) {
   fields.sample.value = row.id;
-  remember();
+  remember("samples");
   showSample(row);
 }
 
@@ -114,14 +132,25 @@ function answers(row, truth) {
   return [make("h3", {}, "Extracted answer and ground truth"), make("pre", {}, `${row.extracted ?? "none"}\n${truth}`)];
 }
 
-function marked(text) {
-  const term = fields.text.value.toLowerCase(), lower = text.toLowerCase(), pieces = [];
-  let from = 0;
-  for (let at; term && (at = lower.indexOf(term, from)) >= 0; from = at + term.length) {
-    pieces.push(text.slice(from, at), make("mark", {}, text.slice(at, at + term.length)));
-  }
-  return [...pieces, text.slice(from)];
+// Splits each of a text's pieces into plain and marked parts. A match may span several pieces.
+function markedPieces(pieces) {
+  const pattern = searched("g"), matches = pattern ? [...pieces.join("").matchAll(pattern)] : [];
+  let start = 0, next = 0;
+  return pieces.map((piece) => {
+    const parts = [];
+    let from = 0;
+    for (; next < matches.length && matches[next].index < start + piece.length; next++) {
+      const first = Math.max(matches[next].index - start, 0), last = matches[next].index + matches[next][0].length - start;
+      parts.push(piece.slice(from, first), make("mark", {}, piece.slice(first, last)));
+      from = last;
+      if (last > piece.length) break;
+    }
+    start += piece.length;
+    return [...parts, piece.slice(from)];
+  });
 }
+
+const marked = (text) => markedPieces([text])[0];
 
 function showSample(row) {
   for (const button of $("list").children) button.ariaCurrent = String(button.value === String(row?.id));
@@ -134,17 +163,20 @@ function showSample(row) {
     return lines.length ? [make("h3", {}, title), make("pre", {}, lines.join("\n"))] : [];
   };
   const why = ["timeout", "error"].includes(row.status) ? "Why there is no verdict" : "Why it has ended";
-  const onlyThese = () => filter([["prompt", row.prompt], ["sample", row.id]]);
+  const onlyThese = () => {
+    filter([["prompt", row.prompt], ["sample", row.id]]);
+    $("only-these").focus();
+  };
   $("sample").replaceChildren(
     make("div", {}, status(row), " · ", place(row), `, sample ${row.sample}`),
-    factLine([`reward ${row.reward ?? "none"}`, ...Object.entries(row.parts ?? {}).map((part) => part.join(" ")), `${count(row.tokens)} tokens`, end, versions, id]),
+    factLine([`reward ${row.reward ?? "none"}`, ...Object.entries(row.parts ?? {}).map((part) => part.join(" ")), `${count(row.tokens)} tokens`, end, versions, id && marked(id)]),
     ...(row.reason ? [make("h3", {}, why), make("pre", {}, row.reason)] : []),
     ...listed("Details of the reward", row.extra), ...listed("Metrics of the episode", row.metrics),
     make("h3", {}, "Prompt"), ...pictures(images), make("pre", {}, marked(prompt)),
     ...(row.turns?.length ? conversation(row.turns, row.unread ?? []) : []),
     ...(row.by_token ? shadedResponse(row) : [plainResponse(row)].flat()),
     ...answers(row, answer),
-    make("h3", {}, "All responses to this prompt ", make("button", { onclick: onlyThese }, "list them")),
+    make("h3", {}, "All responses to this prompt ", make("button", { id: "only-these", onclick: onlyThese }, "list them")),
     make("div", { className: "responses" }, responses(row)));
 }
 
@@ -162,13 +194,13 @@ function shadedResponse({ by_token: tokens, tokens: length }) {
     const largest = values.reduce((found, value) => Math.max(found, Math.abs(value)), 0);
     const opacity = (value) => Math.round(170 * Math.abs(value) / (largest || 1)).toString(16).padStart(2, "0");
     const facts = (i) => Object.entries(SHADES).map(([name, { title }]) => `${title}: ${tokens[name][i] ?? "none"}`);
-    text.replaceChildren(...tokens.text.map((piece, i) => make("span", {
+    text.replaceChildren(...markedPieces(tokens.text).map((parts, i) => make("span", {
       title: facts(i).join("\n"), style: { background: `${values[i] < 0 ? RED : GREEN}${opacity(values[i])}` },
-    }, piece)));
+    }, parts)));
     most.textContent = ` Green is higher and red is lower, by up to ${largest.toPrecision(2)}.${part}`;
   }
   const options = Object.entries(SHADES).map(([value, { title }]) => make("option", { value }, title));
-  const choice = make("select", { ariaLabel: "Colour", onchange: () => { shade = choice.value; show(); } }, options);
+  const choice = make("select", { ariaLabel: "Colour", onchange: () => { shade = choice.value; remember("samples"); show(); } }, options);
   choice.value = shade;
   show();
   return [make("h3", {}, "Response, coloured by ", choice, most), text];
@@ -181,7 +213,10 @@ function responses(chosen) {
     title: `${statusOf(row)}: …${row.response.slice(-100)}`,
     ariaCurrent: String(row === chosen),
     style: { background: colorOfStatus(row) },
-    onclick: () => choose(row),
+    onclick: () => {
+      choose(row);
+      $("sample").querySelector(".responses [aria-current=true]").focus(); // this square has been replaced
+    },
   });
   return [...steps].map((members) => make("div", {}, make("small", {}, place(members[0])), members.map(square)));
 }
@@ -191,28 +226,35 @@ function showFilter() {
   const steps = [...new Set(rows.map((row) => row.step))].sort((one, other) => one - other);
   fields.run.append(...options([...runs.keys()], (run) => runs[run].name));
   fields.run.hidden = runs.length < 2;
-  for (const [value, members] of Map.groupBy(rows, (row) => row.ending)) {
-    fields.ending.append(make("option", { value }, `ending: ${endingOf(members[0])} (${count(members.length)})`));
-  }
+  fields.ending.append(...options([...new Set(rows.map((row) => row.ending))], String));
   $("by_token").hidden = !rows.some((row) => row.by_token);
   fields.step.append(...options(steps, (step) => `step ${step}`));
   for (const [value, members] of Map.groupBy(rows, (row) => row.status)) {
     const box = make("input", { type: "checkbox", name: "status", value });
-    const name = `${statusOf(members[0])} ${count(members.length)}`;
-    $("statuses").append(make("label", {}, box, dot(colorOfStatus(members[0])), name));
+    $("statuses").append(make("label", {}, box, dot(colorOfStatus(members[0])), `${statusOf(members[0])} `, make("span")));
   }
   form.oninput = ({ target }) => {
-    if (["ending", "status"].includes(target.name)) fields.failure.value = "";
+    if (["text", "ending", "status"].includes(target.name)) fields.failure.value = "";
+    if (target.name === "text") fields.prompt.value = "";
     fields.sample.value = "";
     search();
   };
   form.onsubmit = (event) => event.preventDefault();
   $("clear").onclick = () => filter([]);
+  $("narrowed").onclick = () => {
+    fields.prompt.value = fields.failure.value = "";
+    $("clear").focus();
+    search();
+  };
   $("previous").onclick = () => showPage(page - 1);
   $("next").onclick = () => showPage(page + 1);
-  const given = new URLSearchParams(location.hash.slice(1));
-  filter(given);
-  if (given.size) $("samples").scrollIntoView();
+  remembered.push({
+    write: () => [...chosenFilters(), ["page", page && page + 1], ["colour", shade !== "mismatch" && shade]],
+    read(given) {
+      shade = Object.hasOwn(SHADES, given.get("colour")) ? given.get("colour") : "mismatch";
+      filter(given, (parseInt(given.get("page")) || 1) - 1);
+    },
+  });
 }
 
 showFailures();
