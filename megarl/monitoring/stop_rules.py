@@ -11,6 +11,7 @@ from typing import Any
 
 from megarl.config import Config
 from megarl.config.tasks import about
+from megarl.rewards.tally import tally
 from megarl.rewards.unscored import FINISHED
 from megarl.runtime.chance import chance_at, trials_without
 from megarl.runtime.messages.harmful import Harmful
@@ -131,7 +132,7 @@ class StopRules:
         if not samples:
             return False
         if groups[0].has_correctness:
-            return all(sample.correct for sample in samples)
+            return tally(samples).pass_rate == 1
         scores = [sample.reward for sample in samples]
         seen = [*scores, *self._state["score_ranges"].get(task, ())]
         self._state["score_ranges"][task] = [min(seen), max(seen)]

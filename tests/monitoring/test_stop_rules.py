@@ -57,6 +57,7 @@ def stop_of(steps, *overrides):
         ([CUT] * 12, (10, "no_updates")),
         ([*[WRONG] * 9, LEARNS] * 3, None),
         ([RIGHT] * 30, None),
+        ([step(group("correct scored"))] * 30, None),  # the term that decides has abstained
         ([*[WRONG] * 9, RIGHT] * 3, None),
         ([step(group("correct correct"), group("wrong wrong"))] * 12, (10, "no_updates")),
         ([step(group("wrong wrong"), metrics=UPDATED)] * 12, (10, "no_updates")),  # only the KL has a gradient
