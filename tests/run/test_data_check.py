@@ -38,7 +38,7 @@ def passes(tmp_path, monkeypatch):
     monkeypatch.setattr(data_check, "LEAST_BYTES", 0)
     shutil.copytree(BUILT_IN_MODEL, "model")
     Path("rows").mkdir()
-    write("rows/a.jsonl", [{"question": "1+1=", "answer": "#N/A"}, {"question": "1+" * 200, "answer": "1"}, *ROWS])
+    write("rows/a.jsonl", [{"question": "1+1=", "answer": ""}, {"question": "1+" * 200, "answer": "1"}, *ROWS])
     write("held.jsonl", [ROWS[7], {"question": "5+5=", "answer": "10"}])
     made = []
     for module, name in (

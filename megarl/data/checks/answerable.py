@@ -84,8 +84,11 @@ class Answerable:
         if not self._is_sft:
             check_answer(where, problem.answer, is_math=bool(self._terms & MATH))
         remedy = "" if self._is_math else "; if that is meant, set data.auto_format=false"
-        if self._is_math or self._data.auto_format and is_table:
+        has_math_term = bool(self._terms & MATH) and not self._is_sft
+        if self._is_math or self._data.auto_format and (is_table or has_math_term):
             check_computed(where, problem, not self._is_math, remedy)
+        elif self._data.auto_format:
+            self._warn_of_error_value(where, problem)
         if self._is_math or self._data.auto_format:
             check_totals(where, problem, remedy)
 
@@ -144,6 +147,13 @@ class Answerable:
     def source_format(self, problem: Problem) -> str | None:
         """Return what the whole source has shown about a row's options, for a file that has only a part of it."""
         return None if self._terms & {"code", "countdown"} else self._choices.source_format(problem)
+
+    def _warn_of_error_value(self, where: str, problem: Problem) -> None:
+        try:
+            check_computed(where, problem, takes_formulas=True, remedy="")
+        except UnusableRow as doubt:
+            words = f"{doubt}, unless it is meant; such rows are kept: remove them, or set data.auto_format=false"
+            warn_once(ADVICE, words, "data.auto_format", topic=(self._gaps.setting, "error value"))
 
     def _with_items(self, where: str, problem: Problem) -> Problem:
         """Return the problem with data.list_answer, if its ground truth is a list."""
