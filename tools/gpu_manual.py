@@ -120,8 +120,8 @@ def main() -> None:
         for key in ("variables", "logs"):  # which name that machine's folders
             part.pop(key, None)
     (ROOT / "docs/results/gpu.json").write_text(json.dumps(document, indent=1) + "\n")
-    for name, rewritten in (("results/gpu.md", with_results), ("status.md", with_status)):
-        page = ROOT / "docs" / name
+    for name, rewritten in (("docs/results/gpu.md", with_results), ("docs/status.md", with_status)):
+        page = ROOT / name
         page.write_text(rewritten(page.read_text(), document))
 
 

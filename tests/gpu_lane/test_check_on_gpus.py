@@ -85,6 +85,7 @@ def test_a_job_is_healthy(check, job):
     assert not [one for one in results.values() if one["holds"] is False]
 
 
+@pytest.mark.fresh  # a fork server would give TRL the emulation of a learner
 def test_the_benchmark_adds_to_the_checks_record_from_which_the_manual_is_written(emulated, tmp_path, monkeypatch):
     if not (trl := Path(sys.prefix, "trl")).exists():
         pytest.skip("needs TRL: make trl")
@@ -103,11 +104,11 @@ def test_the_benchmark_adds_to_the_checks_record_from_which_the_manual_is_writte
     assert all(min(side["phase_seconds"].values()) > 0 < side["start_seconds"] for side in step["trainers"].values())
 
     monkeypatch.syspath_prepend(TOOLS)
-    manual, docs = importlib.import_module("gpu_manual"), TOOLS.with_name("docs")
-    results = manual.with_results((docs / "results/gpu.md").read_text(), document)
+    manual = importlib.import_module("gpu_manual")
+    results = manual.with_results((TOOLS.parent / "docs/results/gpu.md").read_text(), document)
     assert "| toy | TRL, defaults |" in results and "| `sft` |" in results and "## Step time, calculated" in results
     assert manual.with_results(results, document) == results
-    status = manual.with_status((docs / "status.md").read_text(), document)
+    status = manual.with_status((TOOLS.parent / "docs/status.md").read_text(), document)
     proven = re.findall(r"^\| (\w+).* \| (?!no|GPU)([^|]+) \|$", status.partition("## ")[0], re.MULTILINE)
     assert proven == [("SFT", "SFT")]
 

@@ -182,9 +182,9 @@ def _trl(work: GpuWorkload, config: Config, env: Path, micro_batch: int | None) 
     flags |= {"response-tokens": work.response_tokens}
     flags |= {"cache-bytes": max(int(work.prompts * SAMPLES * sequence_bytes), 2**24)}
     arguments = [f"--{flag}={value}" for flag, value in flags.items()]
-    python, variables = env / "bin/python", _python_path(BENCH)
+    python, variables = env / "bin/python", {}
     if not python.exists():  # a folder of packages, beside those of this environment
-        python, variables = Path(sys.executable), _python_path(BENCH, env)
+        python, variables = Path(sys.executable), _python_path(env)
     name = TRL_DEFAULTS
     if micro_batch:
         has_liger = any(env.glob("liger_kernel")) or any(env.glob("lib/*/site-packages/liger_kernel"))

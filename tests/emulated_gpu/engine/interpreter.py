@@ -67,6 +67,7 @@ def _patching_once(interpreter):
     interpreter._patch_lang(SimpleNamespace(__globals__={"tl": tl, "core": tl.core}))
     tl.extra.cuda.gdc_wait = tl.extra.cuda.gdc_launch_dependents = lambda: None  # kernels never overlap here
     tl.extra.libdevice.log1p = lambda x: tl.log(1 + x)  # for the residual distribution after a sampled draft
+    tl.extra.libdevice.expm1 = lambda x: tl.exp(x) - 1  # for TRL's loss in the step benchmark
     interpreter._patch_lang = lambda _: SimpleNamespace(restore=lambda: None)
 
 
