@@ -619,5 +619,174 @@ def short(response, answer): return -len(response) / 99
     ),
 }
 
-FAMILIES = {"TRL": TRL, "verl": VERL_SETUPS, "slime": SLIME, "Unsloth": UNSLOTH, "Tinker": TINKER, "other": OTHER}
+PUBLIC_LAYOUTS = {
+    "traces beside a verified answer": Setup(
+        lambda n: {
+            "problem": crates(n),
+            "solution": worked(n),
+            "answer": str(jars(n)),
+            "question_type": "math-word-problem",
+            "generations": [f"<think>Hm.</think> {jars(n)}"] * 2,
+            "correctness_math_verify": [True, False],
+            "messages": [user(crates(n)), said(str(jars(n)))],
+        },
+        column("problem"),
+        "data.prompt_key=problem",
+        "train.parquet",
+    ),
+    "an input that is the question": Setup(
+        lambda n: {"input": crates(n), "code": f"print({jars(n)})", "target": float(jars(n))},
+        column("input"),
+        "data.prompt_key=input | data.answer_key=target",
+    ),
+    "a body and a question": Setup(
+        lambda n: {
+            "ID": f"d-{n}",
+            "Body": f"A shelf has {n + 4} jars.",
+            "Question": "How many lids?",
+            "Answer": n + 4,
+        },
+        lambda row: f"{row['Body']} {row['Question']}",
+        "data.prompt_key=Question | data.answer_key=Answer | data.prompt_template={row.Body} {problem}",
+        "train.csv",
+    ),
+    "options with a letter and an index": Setup(
+        lambda n: {"question": f"Bird {n}?", "options": BIRDS, "answer": "ABCD"[n % 4], "answer_index": n % 4},
+        lambda row: lettered(row["question"], BIRDS),
+        file="train.parquet",
+    ),
+    "chemical symbols as answers": Setup(
+        lambda n: {
+            "question": f"Which element has atomic number {[5, 6, 9, 1][n % 4]}? ({n})",
+            "answer": "BCFH"[n % 4],
+        },
+        column("question"),
+        OWN,
+        code=EQUALS,
+    ),
+    "knights and knaves": Setup(
+        lambda n: {
+            "quiz": f"On island {n}, Ida says that Bo lies. Who is a knight?",
+            "names": ["Ida", "Bo"],
+            "solution": [True, False],
+            "solution_text": "Ida is a knight.",
+        },
+        column("quiz"),
+        f"data.prompt_key=quiz | data.answer_key=solution | {OWN}",
+        "train.parquet",
+        "def score(completions, solution, names, **kwargs):\n    return [0.0] * len(completions)",
+    ),
+    "a grid with line breaks and tabs": Setup(
+        lambda n: {"question": f"Sum the last column.\nname\ttimes\ttheta\nA\t{n}\t2\nB\t3\t{n}", "answer": n + 2},
+        column("question"),
+    ),
+    "Windows paths in a question": Setup(
+        lambda n: {"question": f"How deep is C:\\temp\\new\\frac_{n}\\boxed.txt?", "answer": 4}, column("question")
+    ),
+    "aliases for a reward of one's own": Setup(
+        lambda n: {"question": f"Who built dock {n}?", "golden_answers": ["Ida Berg", "Berg"], "id": f"train_{n}"},
+        column("question"),
+        f"data.answer_key=golden_answers | {OWN}",
+        code="def score(response, answer):\n    return float(any(alias in response for alias in answer))",
+    ),
+    "rubrics without an answer": Setup(
+        lambda n: {
+            "prompt": [user("My knee hurts."), said("Since when?"), user(f"For {n + 2} days.")],
+            "rubrics": [{"criterion": "Advises rest.", "points": 5}],
+        },
+        column("prompt"),
+        NO_ANSWER,
+        code="def score(completions, rubrics, **kwargs):\n    return [0.0] * len(completions)",
+    ),
+    "a tool's result ends the prompt": Setup(
+        lambda n: {
+            "prompt": [
+                user(f"Double the jars of depot {n}."),
+                {"role": "assistant", "content": "", "tool_calls": [CALL]},
+                {"role": "tool", "content": str(n)},
+            ],
+            "tools": [LOOKUP],
+            "answer": 2 * n,
+        },
+        column("prompt"),
+        "data.prompt_key=prompt",
+        rendering=lambda row: {"tools": row["tools"]},
+    ),
+    "a reward that looks up the parsed response": Setup(
+        lambda n: {"question": f"Is review {n} kind or rude?", "answer": "kind"},
+        column("question"),
+        OWN,
+        code="""
+import re
+def score(response, answer):
+    return {"kind": 1.0, "rude": 0.0}[re.findall(r"<label>(.*)</label>", response)[-1]]
+""",
+    ),
+    "a reward that asserts a format": Setup(
+        verl_row,
+        column("prompt"),
+        f"{VERL} | {OWN}",
+        code="def score(solution_str, ground_truth, **kwargs):\n    assert 'FINAL:' in solution_str\n    return 1.0",
+    ),
+    "held-out problems that differ in a sign": Setup(
+        lambda n: {"question": f"Compute ${n % 12 + 5} {'+-'[n // 12]} 0$.", "answer": n % 12 + 5},
+        column("question"),
+        "data.eval=test.jsonl",
+        held_out=range(12, 18),
+    ),
+    "one question about many passages": Setup(
+        lambda n: {"passage": f"Dock {'abcdefghijklmnop'[n]} has two cranes.", "question": "How many?", "answer": 2},
+        lambda row: f"{row['passage']} {row['question']}",
+        "data.prompt_template={row.passage} {problem} | data.eval=test.jsonl",
+        held_out=range(12, 16),
+    ),
+    "times and ratios": Setup(
+        lambda n: {"question": f"When does ferry {n} leave?", "answer": [f"{n + 1}:30", f"{n + 1}/7", "1e3"][n % 3]},
+        column("question"),
+        file="train.csv",
+    ),
+    "sft with a system column and a response": Setup(
+        lambda n: {"id": f"t.{n}", "system_prompt": "Be exact.", "question": crates(n), "response": worked(n)},
+        lambda row: [system(row["system_prompt"]), user(row["question"])],
+        "data.answer_key=response | data.system_prompt={row.system_prompt}",
+        "train.parquet",
+        command="sft",
+    ),
+    "sft on a query beside its original": Setup(
+        lambda n: {"query": crates(n), "response": worked(n), "type": "rephrased", "original_question": f"Jars {n}?"},
+        column("query"),
+        "data.prompt_key=query | data.answer_key=response",
+        command="sft",
+    ),
+    "sft on summaries of articles": Setup(
+        lambda n: {"article": f"Dock {n} reopened on Monday.", "highlights": "A dock is open.", "id": f"{n:040x}"},
+        lambda row: f"Summarise: {row['article']}",
+        "data.answer_key=highlights | data.prompt_template=Summarise: {row.article}",
+        "saved",
+        command="sft",
+    ),
+    "sft on chats with moderation labels": Setup(
+        lambda n: {
+            "conversation": [
+                user(crates(n)) | {"language": "English", "toxic": False, "redacted": False},
+                said(str(jars(n))) | {"language": "English", "toxic": False, "turn_identifier": n},
+            ],
+            "model": "own",
+        },
+        lambda row: row["conversation"][:1],
+        "data.prompt_key=conversation | data.answer_key=conversation",
+        "train.parquet",
+        command="sft",
+    ),
+}
+
+FAMILIES = {
+    "TRL": TRL,
+    "verl": VERL_SETUPS,
+    "slime": SLIME,
+    "Unsloth": UNSLOTH,
+    "Tinker": TINKER,
+    "other": OTHER,
+    "public layout": PUBLIC_LAYOUTS,
+}
 SETUPS = {f"{family}: {name}": setup for family, setups in FAMILIES.items() for name, setup in setups.items()}
