@@ -24,9 +24,11 @@ from waiting import wait_until
 from whole_runs import train
 
 from megarl.commands import doctor
+from megarl.data.checked import CheckedData
 from megarl.data.tasks import load_tasks
 from megarl.environments.messages import ReadRequest
 from megarl.loop.preflight.data import check_services
+from megarl.run.checked_run import CheckedRun
 from megarl.types import UserError
 
 pytestmark = [pytest.mark.processes, pytest.mark.full, NEEDS]
@@ -173,7 +175,8 @@ def test_doctor_names_faulty_tasks_with_their_error(site):
     site.add_task("c_always_passes", tests="echo 1 > /logs/verifier/reward.txt")
     shutil.rmtree(site.add_task("d_lacks_diff_and_solution", tests=f"sh -c '{lacking}'") / "solution")
     config = config_in(site.folder, site.environment(), train="verifiers")
-    finding = doctor._validation(config, load_tasks(config, "train"), None)["tasks"]
+    checked = CheckedRun(config, CheckedData(load_tasks(config, "train"), {}))
+    finding = doctor._validation(checked, None)["tasks"]
     counts, *listed = finding.message.splitlines()
     assert "2 of 3 reference solutions pass, an empty attempt passes 1, and the tests of 1 can't run" in counts
     assert [line.partition(": ")[2] for line in listed] == [

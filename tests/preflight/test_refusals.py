@@ -37,7 +37,7 @@ def test_all_harmful_findings_come_at_once_and_accepting_them_brings_no_row_back
 
 @pytest.mark.processes
 def test_errors_of_independent_checks_come_with_the_harmful_findings():
-    with pytest.raises(UserError, match=r"(?s)reward.python=missing.*incomplete_prompts"):
+    with pytest.raises(UserError, match=r"(?s)reward.python=missing.*evaluation_overlap.*dropped_prompts"):
         check_run(load_config("quickstart", [*RUN, "reward.name=a:b", "reward.python=missing"]), "train", resume=False)
 
 
