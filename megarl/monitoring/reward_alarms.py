@@ -50,6 +50,8 @@ def nothing_to_reward(
             f"your function returned None for all of the first {len(asked)} responses, so nothing can "
             "be learned from them; check that the rows have the columns that it reads",
             label=REWARD_ALARM,
+            name="all_abstained",
+            responses=len(asked),
         )
     best = max((verdict.score or 0.0 for verdict in verdicts), default=0.0)
     if (
@@ -61,6 +63,8 @@ def nothing_to_reward(
             f"they are below reward.correct_at={correct_at:g}; start a run with a lower threshold, or recipes "
             "that filter have nothing to learn",
             label=REWARD_ALARM,
+            name="all_below_threshold",
+            responses=len(verdicts),
         )
     scores = {verdict.score or 0.0 for verdict in verdicts if verdict.status in FINISHED}
     if correct_at is not None and len(scores) > 1 and not min(scores) < correct_at <= max(scores):
@@ -91,6 +95,9 @@ def nothing_to_reward(
         f"learned from them; start a run that asks for it in data.prompt_template, from a model that knows it, or "
         f"with a higher rollout.max_response_tokens; e.g. {texts[0][-EXAMPLE_CHARACTERS:]!r}",
         label=REWARD_ALARM,
+        name="no_answers",
+        responses=len(verdicts),
+        truncated=cut,
     )
 
 
@@ -169,4 +176,7 @@ class Alarm:
             CORRECTED,
             f"{counts} of {statuses.total()} verdicts, {treatment}; e.g. {example.status}{of}: {example.reason}{fix}",
             label=REWARD_ALARM,
+            name="failed_verdicts",
+            failed=sum(count for status, count in statuses.items() if status.failed),
+            verdicts=statuses.total(),
         )

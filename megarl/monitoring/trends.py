@@ -55,7 +55,8 @@ class Trends:
             is_new = row["step"] - self._last_seen.get(holding["metric"], -math.inf) > WINDOW
             self._last_seen[holding["metric"]] = row["step"]
             if is_new:
-                yield alarm(_SEVERITIES[holding["means"]], f"{holding['says']}. {holding['means']} {holding['try']}")
+                text = f"{holding['says']}. {holding['means']} {holding['try']}"
+                yield alarm(_SEVERITIES[holding["means"]], text, name=holding["metric"])
 
     def _alarms(self) -> list[dict[str, str]]:
         run = self._run
