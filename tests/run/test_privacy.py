@@ -63,6 +63,7 @@ def test_an_output_is_as_readable_as_the_commands_inputs(mode, expected, tmp_pat
     umask = os.umask(0o022)
     try:
         main(["prepare-data", "*.jsonl", "--out", "out/data.jsonl"])
+        main(["init", "built-in", "rows.jsonl", "--out", "out/mine.yaml"])
         write_whole(Path("later.txt"), "of no command")
     finally:
         os.umask(umask)
