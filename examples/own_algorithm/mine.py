@@ -46,7 +46,7 @@ def curriculum(run, state, row_ids, correct, *, pass_rate=0.75, times=2):
 
 def early_stopping(run, state, evaluation, *, patience=3, min_gain=0.0):
     """Stop after several evaluations without a new best score."""
-    if "eval/score" not in evaluation:  # the grader has failed on a whole set
+    if "eval/score" not in evaluation or evaluation.get("eval/missing_verdicts"):  # the grader has failed
         return
     if "best" not in state or evaluation["eval/score"] > state["best"] + min_gain:
         state.update(best=evaluation["eval/score"], since=0)

@@ -61,3 +61,9 @@ def left_out(missing: float, abstentions: float) -> str:
 def left_out_of(metrics: Metrics) -> str:
     """`left_out` of the evaluation among a step's metrics."""
     return left_out(metrics.get(f"eval/{MISSING}", 0), metrics.get(f"eval/{ABSTENTIONS}", 0))
+
+
+def with_left_out(metrics: Metrics, name: str) -> str:
+    """Return a figure of a step's evaluation as text, with the samples that it leaves out."""
+    figure, counts = figure_of(metrics, name), left_out_of(metrics)
+    return f"{figure} [{counts}]" if counts else str(figure)

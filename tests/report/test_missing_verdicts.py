@@ -7,6 +7,7 @@ import random
 import re
 from collections import Counter
 from statistics import fmean
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -31,6 +32,7 @@ from megarl.run.model_card import results_section
 from megarl.samples.table import by_prompt, stored_samples
 from megarl.study.records import _graded_set
 from megarl.study.results import Answers
+from megarl.study.runner import _result
 from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup
 
 K = 3
@@ -170,6 +172,9 @@ def test_every_output_of_an_evaluation_equals_a_direct_count(seed, tmp_path, cap
     show_status(tmp_path, as_json=False)
     status = re.search(rf"avg@{K} (.*?) -> (.*?), pass@", capsys.readouterr().out)
     assert [*map(numbers_in, status.groups())] == [shown(before), shown(after)]
+    progress = _result(SimpleNamespace(config=config, folder=tmp_path))
+    assert [*map(numbers_in, progress.split("->"))] == [shown(before), shown(after)]
+    assert ("missing verdicts" in progress) == bool(count(before, "outage") + count(after, "outage"))
     for result in add_intervals(read_run(tmp_path)):
         assert numbers_in(str(result.after.accuracy)) == shown({result.name: after[result.name]})
     answers = Answers({name: _graded_set([rows for rows in stored if rows[0].set == name]) for name in after})
