@@ -43,6 +43,7 @@ _OF_SENTENCE = re.compile(
     r"|\w [a-z]{4,} [0-9]|[a-z]{2}:? (?:\$|\\[(\[])"
 )
 _MARKUP = re.compile(r"(?<![\w)}])\*\*|\*\*(?![\w({])|[`\u2600-\u27bf\ufe0f\U0001f300-\U0001faff]")  # and emoji
+_CALCULATOR = re.compile(r"<<[^<>=\n]{1,200}=[^<>=\n]{1,80}>>")  # GSM8K's notes, as in "2 * 9 = <<2*9=18>>18"
 _VERB = re.compile(r"\w (?!the|and)[a-z]{3,} $")  # before a value
 _END_OF_SENTENCE = re.compile(r"(?<![ap]\.m)(?<!\bsq)[.!?]\**\s|[\n。]")
 MAX_NAME_WORDS = 5  # a longer span is a sentence
@@ -57,7 +58,7 @@ def lenient_answer(text: str) -> str | None:
     boxed = boxed_answer(text)
     if boxed is not None:
         return boxed
-    text = from_last_statement(text)
+    text = _CALCULATOR.sub("", from_last_statement(text))
     if phrase := _STATEMENT.match(text):
         return _answer_of(_span_after(phrase, text))
     if truth_value := _TRUTH_VALUE.match(text.rpartition("\n")[2]) or _TRUTH_VALUE.match(text):

@@ -38,7 +38,7 @@ _MATHEMATICS = re.compile(r"[0-9½⅓⅔¼¾⅕⅖⅗⅘⅙⅚⅛⅜⅝⅞π√�
 _OPENING = re.compile(r"""(?:[*"'“‘`#•&]|[-–] )*""")
 _CLOSING = """*.`“”‘’?-–—/&\\"""
 
-_SIGN = re.compile(r"(?i)(?:\b(?:negative|minus) |(?<![\w)$])[-−])$")
+_SIGN = re.compile(r"(?i)(?:\b(?:negative|minus) |(?<![\w)$])[-−]|(?:(?<=\bis )|(?<=\bwas ))[-−] )$")
 _NUMBER_WORD = "(?:a|an|one|two|three|four|five|six|seven|eight|nine)"
 _PARTS = r"(?:hal(?:f|ves)|(?:third|quarter|(?:four|fif|six|seven|eigh|nin|ten|hundred|thousand)th)s?)"
 _QUALIFIER = re.compile(
@@ -48,7 +48,7 @@ _QUALIFIER = re.compile(
 )
 _CHANGE = re.compile(
     rf"(?i) (?:and {_NUMBER_WORD}[ -]{_PARTS}|(?!quarter){_PARTS}|squared|cubed|factorial|or (?:more|less|fewer)"
-    r"|(?:degrees? )?below(?: zero)?(?! the)|(?:more|less|fewer) than [a-z]\b)(?![A-Za-z])"
+    r"|(?:degrees? )?below(?: zero)?(?! the)|(?:more|less|fewer) than (?!a [a-z])[a-z]\b|[mb]l?n|tn)(?![A-Za-z])"
 )
 _CONTINUATION = re.compile(r"(?i) (?:out of|to|plus|minus|times|over|point|divided by|to the power of) ")
 _WORD = re.compile(r"(?: ?°? ?|/|-)(?:[ap]\.m\b\.?|[A-Za-zµμΩ]+)(?:\^\{?-?[0-9]\}?|[²³])?|[万亿百千]")
@@ -57,6 +57,7 @@ _PLURAL = re.compile(
 )
 _ORDINAL = re.compile(r"(?i)(?:st|nd|rd|th)\b")
 _ITEM = re.compile(r"\(?[0-9]+\) +\S|[0-9]+\. +[A-Z*]")
+_COUNT = re.compile(r"[0-9]{1,3}(?:,[0-9]{3})*|10+")
 _MOST_WORDS = 6  # of a scale and a unit
 
 
@@ -185,6 +186,11 @@ def _unit_at(text: str, start: int) -> str:
     return longest
 
 
+def _is_count(value: Value) -> bool:
+    """Whether a value could be a side of "1 in 6": a whole number of nothing in particular, and no year."""
+    return not (value.unit or value.noun or value.is_label) and bool(_COUNT.fullmatch(value.number))
+
+
 def _joined(first: Value, second: Value, text: str) -> Value | None:
     """Return the one value that two neighbours make, as "3 hours 20 minutes" and "3 out of 8" do; else None."""
     gap = text[first.end : second.start]
@@ -194,6 +200,7 @@ def _joined(first: Value, second: Value, text: str) -> Value | None:
         return replace(second, start=first.start, number=f"{first.number} {second.number}")
     is_range = first.number.startswith("between ") and gap == " and "
     is_change = gap == " to " and text.endswith("from ", 0, first.start)  # "from 5 to 7" has two values
-    if is_compound or is_range or (_CONTINUATION.fullmatch(gap) and not is_change):
+    is_odds = gap == " in " and _is_count(first) and _is_count(second)
+    if is_compound or is_range or is_odds or (_CONTINUATION.fullmatch(gap) and not is_change):
         return Value(first.start, second.end, text[first.start : second.end], is_qualified=True)
     return None

@@ -22,6 +22,7 @@ _UNIT_OF = {
 _UNIT_OF |= {name: names.split()[0] for names in _SYNONYMS.split(", ") for name in names.split()} | {"unit": ""}
 _POWER_WORDS = {"square": 2, "sq": 2, "cubic": 3}
 _SCALES = {"hundred": 2, "thousand": 3, "million": 6, "billion": 9, "trillion": 12}  # powers of ten
+_SCALES |= {"quadrillion": 15, "lakh": 5, "crore": 7}
 
 # After a number, these words change it or make a statement, so they are no unit.
 _FRACTION = r"hal(?:f|ves)|(?:third|quarter|(?:four|fif|six|seven|eigh|nin|ten|hundred|thousand|million)th)s?"

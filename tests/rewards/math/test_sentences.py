@@ -42,6 +42,7 @@ WHOLE = (
         "5km",
     ),
     *("at least 5", "5 or more", "5 squared", "half of 10", "5 and a half", "5 out of 8", "more than 5", "5 thirds"),
+    *("1 in 6", "3 lakh", "2 crore", "4 mln", "$7 bn"),
 )
 
 
@@ -94,6 +95,20 @@ def test_no_part_of_a_value_is_taken_for_it(grade, value):
 )
 def test_a_sentence_that_leaves_its_answer_unclear_has_none(text):
     assert lenient_answer(text) is None
+
+
+@pytest.mark.parametrize(
+    ("text", "answer"),
+    [
+        ("She has 9 left.\nSo she makes 2 * 9 = $<<2*9=18>>18 in all", "$18"),
+        ("The low is - 7.", "- 7"),
+        ("Her scores are:\n- 7", "7"),
+        ("So a mat costs $5 more than a towel.", "$5"),
+        ("The count was 5 in 2020.", "5"),
+    ],
+)
+def test_what_stands_beside_a_value_is_told_from_its_parts(text, answer):
+    assert lenient_answer(text) == answer
 
 
 @pytest.mark.parametrize("value", ["-$16", "−7", "16 million", "2 1/2 miles", "5 hours", "negative 7", "60 km/h"])
