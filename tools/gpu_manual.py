@@ -31,6 +31,8 @@ PROOFS = {
     "Transformer Engine layers": ("yes", "te", "families"),
     "megarl's own layers": ("the layers", "jobs:own_layers"),
     "[Checks of kernels": ("yes", "jobs:first_run"),
+    "[Sizes chosen": ("yes", "jobs:first_run", "jobs:small_gpu"),
+    "Fused norms": ("yes", "jobs:own_layers"),
     "FP8 |": ("yes", "fp8", "jobs:fp8"),
     "Fused kernels": ("the kernels", "fusions"),
     "All model families": ("tiny models", "families", *FAMILY_JOBS),
