@@ -100,7 +100,8 @@ def test_the_benchmark_adds_to_the_checks_record_from_which_the_manual_is_writte
         assert not done.returncode or "the work was not equal" in done.stderr, done.stdout + done.stderr  # by chance
     document = json.loads(record.read_text())
     step = document["steps"]["toy"]
-    assert not step["failed"] and len(step["trainers"]) == 3 and step["planned"]["gib"] > 0
+    assert not step["failed"] and len(step["trainers"]) == 3
+    assert step["planned"] == {}  # the planner has no data sheet of the emulated GPU
     assert all(min(side["phase_seconds"].values()) > 0 < side["start_seconds"] for side in step["trainers"].values())
 
     monkeypatch.syspath_prepend(TOOLS)

@@ -10,7 +10,9 @@ from pathlib import Path
 
 import psutil
 import pytest
+from published_models import MODELS
 
+from megarl.config import load_config
 from megarl.planner.search import refusal_of
 
 FOLDER = Path(__file__).resolve().parents[2] / "tools/bench"
@@ -29,6 +31,19 @@ def test_skipped_samples_and_other_token_counts_are_unequal_work(step):
     assert step.unequal(whole, whole | {"tokens": 1900}, 32) == []
     assert step.unequal(whole | {"trained": 31.5}, whole, 32) == ["megarl trained on 31.5 of 32 samples per step"]
     assert step.unequal(whole, whole | {"tokens": 1700}, 32) == ["megarl generated 2000 tokens per step, TRL 1700"]
+
+
+def test_a_known_gpus_step_is_planned_with_the_measured_lengths(step, tmp_path):
+    model = tmp_path / "model"
+    model.mkdir()
+    (model / "config.json").write_text(json.dumps(MODELS["qwen2_5_0_5b_gsm8k"][1]))
+    work = step.gpu_step.GPU_WORKLOADS["0.5B"]
+    config = load_config(step.gpu_step._write_inputs(work, model, tmp_path / "inputs"), ["model.precision=bf16"])
+
+    short, long = (step.gpu_step._planned(config, {"tokens": 512 * mean}, work, "NVIDIA H200") for mean in (100, 300))
+
+    assert 2 < long["seconds"]["update"] / short["seconds"]["update"] < 3
+    assert 10 < short["gib"] < 141
 
 
 def test_a_group_of_equal_rewards_is_not_trained_on(step, tmp_path):
