@@ -1,5 +1,9 @@
 """Rotary embeddings against products of complex numbers in float64."""
 
+import os
+import subprocess
+import sys
+
 import pytest
 import torch
 from torch._dynamo.utils import counters
@@ -35,8 +39,15 @@ def test_values_and_gradients_are_those_of_complex_products(frequencies):
 
 
 @pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.fresh
 def test_the_compiled_kernel_is_right_and_no_new_length_compiles_it_again():
-    counters.clear()
+    """In a process of its own: a learner on the CPU turns torch.compile off, and the tests have no compiler."""
+    done = subprocess.run([sys.executable, __file__], env=os.environ | {"CXX": "c++"}, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
+if __name__ == "__main__":
     for tokens, needs_gradient in ((37, True), (512, False), (4, True), (16, False)):
         query, key, positions, inv_freq = inputs(tokens, 8, torch.bfloat16)
         angles = rotary.Angles.of(positions, inv_freq, torch.bfloat16)
