@@ -27,6 +27,7 @@ optim:
   weight_decay: 0
 learner:
   world_size: 8
+  recompute: full # so that the engines needn't sleep
 rollout:
   engines: 8
   max_response_tokens: 3000

@@ -24,8 +24,7 @@ optim:
 learner:
   world_size: 8
   tensor_model_parallel_size: 4
-  recompute: selective
-  offload: all
+  offload: optimizer
 rollout:
   engines: 4
   tensor_parallel_size: 2

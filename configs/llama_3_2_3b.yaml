@@ -18,6 +18,7 @@ data:
 recipe: reinforce_rej
 learner:
   world_size: 8
+  offload: optimizer
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   engines: 8

@@ -33,5 +33,7 @@ learner:
   offload: optimizer
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
-  engines: 8
+  engines: 2
+  tensor_parallel_size: 4
+  decode_context_parallel_size: auto
   max_response_tokens: 3072 # the model has 8,192 positions

@@ -26,12 +26,11 @@ optim:
   lr: 1.0e-6
 learner:
   world_size: 16
-  tensor_model_parallel_size: 2
   pipeline_model_parallel_size: 2 # a stage on each node: experts' gradients don't cross the network
   expert_model_parallel_size: 8
   expert_tensor_parallel_size: 1
-  recompute: selective
-  offload: optimizer
+  recompute: full
+  offload: all
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   engines: 4

@@ -31,8 +31,8 @@ learner:
   offload: optimizer
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
-  engines: 8
-  tensor_parallel_size: 4
+  engines: 4
+  tensor_parallel_size: 8
   max_response_tokens: 8192
 eval:
   max_response_tokens: 16384 # responses to AIME are longer than those in training

@@ -29,8 +29,8 @@ learner:
   fp8_recipe: blockwise # model.precision=fp8 turns it on; for its weight copies, add learner.recompute=selective
   lora: {rank: 32, alpha: 32}
 rollout:
-  engines: 2
-  tensor_parallel_size: 4
+  engines: 1
+  tensor_parallel_size: 8
   max_response_tokens: 8192
 eval:
   max_response_tokens: 16384 # responses to AIME are longer than those in training

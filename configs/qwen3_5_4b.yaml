@@ -24,6 +24,7 @@ optim:
 learner:
   world_size: 8
   tensor_model_parallel_size: 2
+  offload: optimizer
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   engines: 8

@@ -23,12 +23,13 @@ HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 RECORDED = json.loads(RECORD.read_text())
 SHIPPED = [(name, precision) for name in MODELS for precision in precisions_of(name)]
-MOE = "qwen3_30b_a3b learner.pipeline_model_parallel_size=1"
+MOE = "qwen3_30b_a3b learner.pipeline_model_parallel_size=1 learner.tensor_model_parallel_size=2"
+MOE += " learner.recompute=selective"
 OPTIONS = [  # what no shipped config has
     "qwen2_5_math_7b model.precision=fp8 learner.fp8_recipe=tensorwise",
     "qwen2_5_math_7b learner.precision_aware_optimizer=true learner.recompute=full learner.offload=all",
     "qwen3_4b learner.recompute=selective learner.context_parallel_size=2 recipe=ppo",
-    f"{MOE} learner.expert_tensor_parallel_size=2 learner.recompute=selective",
+    f"{MOE} learner.expert_tensor_parallel_size=2",
 ]
 
 

@@ -17,8 +17,17 @@ from megarl.models.family import read_hf_config
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/results/work.md"
 RECORD = PAGE.with_suffix(".json")
-# Config -> tokens of a micro-batch. They are fixed, so that a change of the planner doesn't change the counts.
-CONFIGS = {"qwen2_5_math_7b": 8192, "qwen3_4b": 20480, "qwen3_30b_a3b": 9216, "qwen3_5_4b": 17408}
+# Config -> overrides of its learner. They are fixed, so that a change of the planner doesn't change the counts.
+CONFIGS = {
+    "qwen2_5_math_7b": ["learner.micro_batch_tokens=8192"],
+    "qwen3_4b": ["learner.micro_batch_tokens=20480"],
+    "qwen3_30b_a3b": [
+        "learner.micro_batch_tokens=9216",
+        "learner.tensor_model_parallel_size=2",
+        "learner.recompute=selective",
+    ],
+    "qwen3_5_4b": ["learner.micro_batch_tokens=17408"],
+}
 PRECISIONS = ("bf16", "fp8")
 PROMPT = 256  # tokens; megarl computes no logits for them, so longer prompts would flatter it
 MICRO_BATCHES = 32  # of the update; from the second on, all do the same
@@ -90,8 +99,7 @@ def stock_work(config, rank, ends, loss, total=MICRO_BATCHES):
 def by_kernel(case, te_loss=False):
     """Return side -> kind -> name -> count, for a config's name and overrides: of one rank of each pipeline stage."""
     (name, *overrides), found = case.split(), defaultdict(lambda: defaultdict(Counter))
-    tokens = f"learner.micro_batch_tokens={CONFIGS.get(name, 'null')}"
-    with full_size.published_config(name, [tokens, *overrides]) as config:
+    with full_size.published_config(name, [*CONFIGS.get(name, []), *overrides]) as config:
         ranks, stages = config.learner.world_size, config.learner.pipeline_model_parallel_size
         for rank in range(0, ranks, ranks // stages):
             ours, ends = full_size.forked(_megarl, config, rank)
