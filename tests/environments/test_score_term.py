@@ -82,8 +82,10 @@ def test_the_score_is_summed_with_the_other_terms():
 
 
 def test_a_named_reward_must_grade_some_episode():
+    _, (warning,) = graded(with_reward({"name": "kit:agent"}, ["fine"] * 8, name="kit:brevity"))
+    assert "reward.name=kit:brevity is ignored" in warning  # a healthy environment may score so few by chance
     with pytest.raises(HarmfulFinding, match="reward.name=kit:brevity is ignored") as refusal:
-        graded(with_reward({"name": "kit:agent"}, ["fine"] * 8, name="kit:brevity"))
+        graded(with_reward({"name": "kit:agent"}, ["fine"] * 342, name="kit:brevity"))
     advised = str(refusal.value).split("'")[1]
     assert with_reward({"name": "kit:agent"}, name=advised).reward.name == "environment + kit:brevity"
     verdicts, warnings = graded(with_reward({"name": "kit:agent"}, ["fine"] * 8 + ["unscored"], name="kit:brevity"))
