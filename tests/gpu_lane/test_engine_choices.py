@@ -52,7 +52,7 @@ REFUSED = {  # (config, setting) -> what megarl says
 }
 REFUSED |= {("qwen3_5_4b_terminal", word): said for (name, word), said in REFUSED.items() if name == "qwen3_5_4b"}
 WARNED = {(name, "lora"): "engines get it merged" for name in ("moonlight_16b_a3b", "deepseek_v3")}
-WARNED |= {(name, "fp8_cache"): "auto stays off" for name in ("qwen3_235b_a22b", "deepseek_v3")}
+WARNED |= {(name, "fp8_cache"): "auto stays off" for name in ("qwen3_235b_a22b", "deepseek_v3", "moonlight_16b_a3b")}
 # The layers that stay in bf16, besides an MTP head's fc. Qwen's own FP8 checkpoints keep the same ones.
 UNQUANTIZED = {
     "qwen3_5_4b": {"conv1d", "in_proj_ba"},

@@ -59,7 +59,7 @@ def test_each_draft_takes_a_recurrent_state_of_the_cache():
         room = (memory.engine - memory.engine_weights - ENGINE_GIB) * 2**30
         return room / cached_responses(config, arch, memory, Lengths.assumed(config))
 
-    state = 23 * (4 * 64 * 64 * 128 + 2 * 3 * (64 * 64 + 2 * 8 * 128)) / 4  # of 23 layers, on each of four workers
+    state = 23 * (4 * 64 * 64 * 128 + 2 * 3 * (64 * 64 + 2 * 8 * 128)) / 8  # of 23 layers, on each of eight workers
     assert bytes_per_response(DRAFTS) - bytes_per_response() == pytest.approx(4 * state)
 
 

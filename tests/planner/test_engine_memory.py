@@ -21,7 +21,7 @@ ON_ONE_NODE = ("rollout.tensor_parallel_size=8", "rollout.nodes_per_engine=1", "
 
 
 @pytest.mark.parametrize(
-    ("name", "gib"), [("qwen2_5_math_7b", 0), ("moonlight_16b_a3b", 0), ("qwen3_32b", 1), ("qwen3_30b_a3b", 2)]
+    ("name", "gib"), [("qwen2_5_math_7b", 0), ("moonlight_16b_a3b", 3), ("qwen3_32b", 1), ("qwen3_30b_a3b", 2)]
 )
 def test_the_communicators_of_a_tensor_parallel_engine_count_in_every_phase(name, gib):
     config, _, of = shipped(name)
@@ -79,7 +79,9 @@ def test_preflight_counts_the_blocks_on_this_machines_gpus(slots, verdict, place
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda gpu: SimpleNamespace(total_memory=79.1 * 2**30))
     (tmp_path / "config.json").write_text(json.dumps(MODELS["qwen3_5_4b"][1]))
     rollout = ("gpu_memory_utilization=0.3", f"max_sequences={slots}", f"placement={placement}")
-    config = load_config("qwen3_5_4b", [f"model.path={tmp_path}", *(f"rollout.{one}" for one in rollout)])
+    config = load_config(
+        "qwen3_5_4b", [f"model.path={tmp_path}", "learner.offload=none", *(f"rollout.{one}" for one in rollout)]
+    )
     with pytest.raises(UserError, match="rollout.max_sequences=1024") if verdict == "refuses" else nullcontext():
         check_state_blocks(config)
     assert ("engines may fail to start" in capsys.readouterr().err) == (verdict == "warns")

@@ -22,7 +22,7 @@ from published_drafters import like_deepseeks, write_config  # noqa: E402
 from simulation.clock import run_virtually  # noqa: E402
 from simulation.engine_model import Decoding, EngineModel  # noqa: E402
 from simulation.steps import Simulation  # noqa: E402
-from simulation.workload import LONG_WORKLOADS, WORKLOADS, Workload  # noqa: E402
+from simulation.workload import LAYOUT_32B, LONG_WORKLOADS, WORKLOADS, Workload  # noqa: E402
 from sync_table import H100, shipped  # noqa: E402
 
 from megarl.planner.drafts import TRAINED_ACCEPTANCE, Drafter  # noqa: E402
@@ -33,7 +33,7 @@ from megarl.planner.sync_time import sync_seconds  # noqa: E402
 SIMULATED = {
     "1_5b": Workload("justrl_1_5b", 5000),
     **{name: WORKLOADS[name] for name in ("4b_dapo", "agents", "30b")},
-    "32b": Workload("qwen3_32b", 3500),
+    "32b": Workload("qwen3_32b", 3500, LAYOUT_32B),
     "32b_long": LONG_WORKLOADS["32b_long"],
     "235b": WORKLOADS["235b"],
 }

@@ -48,10 +48,13 @@ AGENTS = (
     "learner.micro_batch_tokens=32768",
     "learner.recompute=full",
 )
+# The layouts with which the results were recorded.
+LAYOUT_30B = ("learner.tensor_model_parallel_size=2", "learner.recompute=selective", "learner.offload=optimizer")
+LAYOUT_32B = ("rollout.engines=8", "rollout.tensor_parallel_size=4")
 WORKLOADS = {
     "7b": Workload("qwen2_5_math_7b", 550),
     "4b_dapo": Workload("qwen3_4b", 5000),
-    "30b": Workload("qwen3_30b_a3b", 3500),
+    "30b": Workload("qwen3_30b_a3b", 3500, LAYOUT_30B),
     "235b": Workload("qwen3_235b_a22b", 3500),
     "agents": Workload("qwen3_4b", 180, AGENTS, prompt=2000, turns=30),
 }
@@ -62,9 +65,13 @@ LARGEST_WORKLOADS = {
     "deepseek": Workload("deepseek_v3", 7500, (*LONG[:2], "learner.optimizer_cpu_offload=true")),
 }
 LONG_WORKLOADS = {
-    "30b_long": Workload("qwen3_30b_a3b", 9000, (*LONG, "rollout.engines=32", "rollout.gpu_memory_utilization=0.68")),
+    "30b_long": Workload(
+        "qwen3_30b_a3b", 9000, (*LAYOUT_30B, *LONG, "rollout.engines=32", "rollout.gpu_memory_utilization=0.68")
+    ),
     "32b_long": Workload(
-        "qwen3_32b", 9000, (*LONG, "rollout.engines=32", "rollout.gpu_memory_utilization=0.52", "learner.offload=none")
+        "qwen3_32b",
+        9000,
+        (*LAYOUT_32B, *LONG, "rollout.engines=32", "rollout.gpu_memory_utilization=0.52", "learner.offload=none"),
     ),
     "235b_long": Workload(
         "qwen3_235b_a22b", 9000, (*LONG, "learner.context_parallel_size=4", "rollout.gpu_memory_utilization=0.7")
