@@ -64,7 +64,7 @@ def down_until_status_says(name, run):
 
 
 def assert_stopped(done, name, step):
-    (line,) = [line for line in done.stderr.splitlines() if "warning" not in line]
+    (line,) = [line for line in done.stderr.splitlines() if "warning" not in line and " changes from " not in line]
     assert done.returncode == 2 and name in line and f"stopped after step {step}, which is saved" in line, done.stderr
     assert KEY not in done.stdout + done.stderr
 
