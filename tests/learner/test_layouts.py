@@ -216,7 +216,10 @@ def test_a_corrected_step_of_one_update_runs_forward_once_and_equals_one_that_sc
         expected, actual = results[model, "reference", what][recipe, False], results[model, layout, what][recipe, True]
         assert (expected["passes"], actual["passes"]) == (2, 1), recipe
         assert expected["metrics"]["mismatch/mean"] > 0.1, "the engine agrees, so any correction would do"
-        assert actual["metrics"] == pytest.approx(expected["metrics"], rel=1e-5, abs=1e-6), recipe
+        # The experts' load differs between layouts also where both score first.
+        scored_first = results[model, layout, what][recipe, False]["metrics"]
+        load = {name: value for name, value in scored_first.items() if name.startswith("experts/")}
+        assert actual["metrics"] == pytest.approx(expected["metrics"] | load, rel=1e-5, abs=1e-6), recipe
         assert actual["loss again"] == actual["metrics"]["optim/loss"], recipe
         assert (actual["columns"] - expected["columns"]).abs().max() < 1e-5, recipe
         for name, reference in expected["gradients"].items():
