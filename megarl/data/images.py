@@ -19,16 +19,27 @@ from urllib.parse import unquote, urlparse
 
 from megarl.config import DataConfig
 from megarl.data.benchmarks import list_in
+from megarl.data.chat.tool_results import RESULT_ROLES, in_call_order
 from megarl.data.columns import Row, TextRow, folded, has, listed, opened, value_of
 from megarl.data.problems import Problem
 from megarl.data.readers.limits import MAX_SIZE
-from megarl.plugins.images import BASE64_STARTS, HOLDERS, ORIENTATION, BadImage, is_image, is_part, unwrapped
+from megarl.plugins.images import (
+    BASE64_STARTS,
+    HOLDERS,
+    ORIENTATION,
+    BadImage,
+    images_of,
+    is_image,
+    is_part,
+    placed,
+    unwrapped,
+)
 from megarl.runtime.files import writing
 from megarl.runtime.messages.harmful import Harmful
 from megarl.runtime.messages.log import ADVICE
 from megarl.runtime.messages.terminal import harmful, printable, shortened, warn
 from megarl.runtime.storage.private_inputs import count_as_input, restrict
-from megarl.types import IMAGE_FORMATS, Image, UserError
+from megarl.types import IMAGE_FILES, IMAGE_FORMATS, Image, UserError
 from megarl.types import IMAGE_MARK as MARK
 
 COLUMNS = ("images", "image")  # verl's and TRL's
@@ -205,6 +216,19 @@ def check_places(where: str, problem: Problem) -> None:
         MARK in turn["content"] for turn in (*problem.reply, *(t for t in problem.turns if t["role"] == "assistant"))
     ):
         raise UserError(f"{where} has an image in the assistant's turn; move it to a message of the user or a tool")
+
+
+def with_images_in_call_order(problem: Problem) -> Problem:
+    """Return a problem whose `images` are in the order of its prompt, also if tool results with images move there."""
+    if not problem.images or not any(
+        turn["role"] in RESULT_ROLES and MARK in turn["content"] for turn in problem.turns
+    ):
+        return problem
+    chat = in_call_order(placed(problem.turns, problem.images))
+    if len(images_of(chat)) != len(problem.images):  # the prompt's check reports that
+        return problem
+    turns = tuple({key: value for key, value in turn.items() if key != IMAGE_FILES} for turn in chat)
+    return problem.replaced(turns=turns, images=images_of(chat))
 
 
 def _what_is_lost(pixels: Any) -> str | None:

@@ -66,6 +66,7 @@ class Problem:
     answer_key: str = ""  # the column that the ground truth was read from
     template_kwargs: dict[str, Any] = field(default_factory=dict)  # the column `chat_template_kwargs`
     row_id: str = ""  # the row's own id, or else its place in its file
+    prefill: str = ""  # the start of the assistant's turn, with which the prompt ends
 
     def replaced(self, **changes: Any) -> Problem:
         """Return what dataclasses.replace would, but faster: loading does this for every row."""
@@ -259,6 +260,8 @@ class Digest:
             self._further["messages"].update(_CANONICAL([problem.turns, problem.tools, problem.reply]).encode())
         if problem.template_kwargs:
             self._further["messages"].update(_CANONICAL([self._count, problem.template_kwargs]).encode())
+        if problem.prefill:
+            self._further["messages"].update(_CANONICAL([self._count, problem.prefill]).encode())
         if problem.fields:
             self._further["template"].update(_CANONICAL(problem.fields).encode())
         if problem.images:

@@ -15,7 +15,7 @@ from megarl.data.checks.answerable import Answerable
 from megarl.data.checks.backslashes import LostBackslashes
 from megarl.data.checks.media import UnseenMedia
 from megarl.data.columns import Row, TextRow, folded, further_columns, has, row_id_of
-from megarl.data.images import RowImages, check_places
+from megarl.data.images import RowImages, check_places, with_images_in_call_order
 from megarl.data.placeholders import LETTERED, check_literal_columns, fields_of, named_columns, whole_template
 from megarl.data.problems import Problem, Unusable
 from megarl.data.readers.limits import SkippedRow
@@ -122,7 +122,7 @@ class SourceReader:
         problem, used = self._read(self._known.layout_of(row) if self._known else self._layout, where, row)
         self._check_prompt(where, problem, images)
         self._note_parsed_number(problem)
-        problem = self._with_columns(where, row, problem, images)
+        problem = with_images_in_call_order(self._with_columns(where, row, problem, images))
         if not self._known:
             self._answerable.check_cells(where, problem, is_table=isinstance(row, TextRow))
         problem = self._backslashes.checked(where, problem)
@@ -195,6 +195,7 @@ class SourceReader:
         data = self._settings.data
         settings = (" (data.prompt_key)", " (data.answer_key)", "data.answer_pattern")
         layout = Layout((data.prompt_key,), data.answer_key, data.answer_pattern, *settings, whole_template(data))
+        layout = replace(layout, takes_prefill=not self._settings.is_sft)
         published = HUB_SETS.get(self._rows.name.partition("@")[0])
         if not published or self._settings.is_sft:
             return layout

@@ -13,6 +13,8 @@ from megarl.rewards import Reward, parts_of
 from megarl.rewards.reasoning import OPENINGS
 from megarl.types import UserError
 
+Context = Sequence[int] | np.ndarray  # the tokens before a turn
+
 LONG = 256  # tokens, below which taking the GIL again would cost more than decoding them
 _CLOSING_TAG = re.compile(r"</[\w:]+>|<\w+\|>|\[/\w+\]")
 _OPEN_REASONING = re.compile(rf"(?:{'|'.join(map(re.escape, OPENINGS))})\s*\Z")
@@ -20,8 +22,8 @@ _TAG_TOKENS = 32  # enough for such a tag, even if each byte is a token
 
 
 class Reader:
-    """Decodes responses. A text begins with the tag that its prompt has left open (a `<think>`), and never with a block
-    that the prompt has closed. It keeps special tokens, except for padding and those that end the turn."""
+    """Decodes responses. A text begins with the tag that its prompt has left open (a `<think>`) and the row's prefill,
+    and never with a block that the template has closed. It keeps special tokens, but not padding or a turn's end."""
 
     def __init__(self, config: Config, tokenizer: Any) -> None:
         from transformers import TokenizersBackend
@@ -38,34 +40,55 @@ class Reader:
         data = config.data
         self.processor = image_processor(tokenizer.name_or_path, data.image_processor) if data.images else None
 
-    def read(self, responses: Iterable[Iterable[int]], prompts: Iterable[np.ndarray] | None = None) -> list[str]:
-        """Return the text of each response to its prompt, or without `prompts` to a plain question.
+    def read(
+        self, response: Iterable[int], context: Context | None = None, prefill: str = "", is_prompt: bool = True
+    ) -> str:
+        """Return the text of a response to a context, or without one to a plain question. `prefill`: the row's.
 
         Holds the GIL only briefly: beside it, rank 0's main thread launches kernels.
         """
-        if prompts is None:
-            return [self.opened + self.text_of(response) for response in responses]
-        pairs = zip(prompts, responses, strict=True)
-        return [self.opening(prompt) + self.text_of(response) for prompt, response in pairs]
+        if context is None:
+            return self.opened + self.text_of(response)
+        prefill = self.prefill_of(context, prefill) if is_prompt else ""
+        if not prefill:
+            return self.opening(context, is_prompt) + self.text_of(response)
+        return self.opening(context, prefill=prefill) + prefill + self.text_behind(context, response)
 
-    def opening(self, context: Sequence[int] | np.ndarray, is_prompt: bool = True) -> str:
-        """Return the tag that is open at the end of a prompt, or of the context of an episode's later turn.
+    def prefill_of(self, prompt: Context, prefill: str) -> str:
+        """Return the row's prefill if this prompt ends with it: an episode may have added text."""
+        if not prefill:
+            return ""
+        written = self._decode(self.tokenizer(prefill, add_special_tokens=False)["input_ids"])
+        return prefill if "".join(self._tail(prompt, prefill).split()).endswith("".join(written.split())) else ""
+
+    def text_behind(self, context: Context, token_ids: Iterable[int]) -> str:
+        """Decode tokens that continue a text. Alone, a SentencePiece token loses the space that it begins with."""
+        last = [int(context[-1])]
+        return self._decode(last + self._shown(token_ids)).removeprefix(self._decode(last))
+
+    def opening(self, context: Context, is_prompt: bool = True, prefill: str = "") -> str:
+        """Return the tag that is open at the end of a prompt, before its `prefill`, or of a later turn's context.
 
         A chat template may decide that by the messages: after a tool's result, or for a switch such as /no_think.
         """
         if self.opened and is_prompt and not self._has_chat_template:
             return self.opened
-        tail = self._decode([*map(int, context[-len(self.opened.encode()) - _TAG_TOKENS :])])
+        tail = self._tail(context, self.opened + prefill).removesuffix(prefill)
         if self.opened and "".join(tail.split()).endswith("".join(self.opened.split())):
             return self.opened
         tag = _OPEN_REASONING.search(tail)
         return tag[0] if tag else ""
 
-    def continuation(self, text: str, prompt: np.ndarray) -> str:
+    def continuation(self, text: str, prompt: np.ndarray, prefill: str = "") -> str:
         """Return a whole response without the beginning that its prompt has already written."""
-        opening = self.opening(prompt)
+        opening = self.opening(prompt, prefill=prefill)
         beginnings = (opening, opening.strip()) if opening else (self._prefilled,)
-        return next((text.removeprefix(start) for start in beginnings if text.startswith(start)), text)
+        rest = next((text.removeprefix(start) for start in beginnings if text.startswith(start)), text)
+        return (text if prefill and text.startswith(prefill) else rest).removeprefix(prefill)
+
+    def _tail(self, context: Context, text: str) -> str:
+        """Decode so much of a context's end that it would hold this text and a tag."""
+        return self._decode([*map(int, context[-len(text.encode()) - _TAG_TOKENS :])])
 
     def _shown(self, response: Iterable[int]) -> list[int]:
         ids = response if isinstance(response, np.ndarray) else np.fromiter(response, np.int64)
@@ -100,7 +123,7 @@ class Reader:
         read = ""
         for response, reference in reward.accepts:
             asked = response.removeprefix(self.opened.strip()) if self.opened.strip() else response
-            read = self.read([self.tokenizer(asked, add_special_tokens=False)["input_ids"]])[0]
+            read = self.read(self.tokenizer(asked, add_special_tokens=False)["input_ids"])
             answer = reward.extract_answer(read)
             if answer and reward.fast_verdict(answer, reference) is None:  # only the bare example is decided at once
                 answer = reward.extract_answer(read.removeprefix(self.opened))

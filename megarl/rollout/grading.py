@@ -79,7 +79,7 @@ class Grading:
     def _decode_and_submit(self, place: int, response: Response) -> None:
         """Decode a response, submit it for grading, and store its text and future verdict."""
         group = self._groups[place // self._group_size]
-        (text,) = self._reader.read([response.token_ids], [_prompt_ids(group.prompt, response)])
+        text = self._reader.read(response.token_ids, _prompt_ids(group.prompt, response), group.prompt.prefill)
         self._submitted[place] = text, self._submit(group, place, response, text)
 
     def _submit(self, group: Group, place: int, response: Response, text: str) -> Future[Verdict]:
@@ -99,7 +99,7 @@ class Grading:
                 group.environment_scores[place] = response.score
             completion = Completion(text, response.truncated, response.token_ids)
             if response.sampled is not None:  # grade only the policy's last turn: an environment's words are no answer
-                last_turn_text = _judged(self._reader, response, group.prompt.token_ids)
+                last_turn_text = _judged(self._reader, response, group.prompt)
                 completion = replace(completion, text=last_turn_text, whole=text, messages=response.messages or ())
             if not self._rewards.grade_truncated and self._reader.is_empty(response.token_ids[response.last_turn]):
                 completion = replace(completion, text="")  # it gets no answer's score, whatever the prompt has opened
@@ -129,7 +129,7 @@ def reward_input(reader: Reader, prompt: Prompt, response: Response) -> dict[str
     """Return what regrading needs of an episode beside its stored turns: the graded text, the environment's score, and
     the messages if they don't follow from the turns."""
     episode, is_empty = response.episode or {}, reader.is_empty(response.token_ids[response.last_turn])
-    inputs: dict[str, Any] = {"text": "" if is_empty else _judged(reader, response, prompt.token_ids)}
+    inputs: dict[str, Any] = {"text": "" if is_empty else _judged(reader, response, prompt)}
     if response.score is not None:
         inputs["environment_score"] = float(response.score)
     if (messages := [*(response.messages or ())]) != plain_transcript(episode["turns"], episode.get("unread", [])):
@@ -148,19 +148,19 @@ def _call_each(calls: list[Callable[[], None]]) -> None:
         call()
 
 
-def _judged(reader: Reader, response: Response, prompt_ids: Sequence[int] | np.ndarray = ()) -> str:
+def _judged(reader: Reader, response: Response, prompt: Prompt) -> str:
     """Return the text that the reward grades in an episode: the policy's last turn.
 
     If the prompt or the preceding message has left a tag open (a `<think>`), the text begins with it.
     """
     turn = response.last_turn
     if response.context_ids is None:
-        context = np.concatenate([np.asarray(prompt_ids, np.int32), response.token_ids[: turn.start]])
+        context = np.concatenate([prompt.token_ids, response.token_ids[: turn.start]])
     elif response.parents is None:
         context = response.context_ids[: turn.start - len(response.token_ids)]
     else:
         context = response.context_ids[response.path_to(turn.start)[:-1]]
-    return reader.opening(context, is_prompt=not turn.start) + reader.text_of(response.token_ids[turn])
+    return reader.read(response.token_ids[turn], context, prompt.prefill, is_prompt=not turn.start)
 
 
 def _prompt_ids(prompt: Prompt, response: Response) -> np.ndarray:

@@ -8,9 +8,10 @@ import torch
 import torch.nn.functional as F
 
 from megarl.config import Config, DataConfig
+from megarl.data.chat.call_forms import CALL_ID
 from megarl.data.chat.templates import ANSWER, QUESTION, TOOL, try_render
 from megarl.data.chat.tokenizer import load_tokenizer, policy_tokenizer
-from megarl.data.chat.turn_frame import CALL_ID, closing_tokens, probe_call, response_end
+from megarl.data.chat.turn_frame import closing_tokens, probe_call, response_end
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.generation import generation_settings, stop_tokens
 from megarl.models.storage.hugging_face import HuggingFaceFiles

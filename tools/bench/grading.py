@@ -66,7 +66,7 @@ def sample(options: argparse.Namespace) -> None:
         pool.update_weights(HuggingFaceFiles(str(options.model)).tensors(arch), version=0)
         sampling, done = Sampling(1.0, 1.0, 0, options.max_tokens), itertools.count(1)
         responses = pool.run(pool.generate(requests, sampling, options.samples, lambda *_: print(next(done), end="\r")))
-    texts = Reader(config, tokenizer).read(response.token_ids for response in responses)
+    texts = map(Reader(config, tokenizer).read, (response.token_ids for response in responses))
     rows = [
         {"problem": i // options.samples, "response": text, "finish_reason": response.finish_reason}
         for i, (text, response) in enumerate(zip(texts, responses, strict=True))

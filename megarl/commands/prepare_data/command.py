@@ -216,7 +216,8 @@ def _layout(options: argparse.Namespace, rule: str | None, config: Config | None
     layouts = []
     for problem, answer, pattern in defaults:
         column = None if options.answer_column == "null" else options.answer_column or answer
-        layouts.append(Layout((options.problem_column or problem,), column, rule or pattern, template=template))
+        columns = (options.problem_column or problem,)
+        layouts.append(Layout(columns, column, rule or pattern, template=template, takes_prefill=True))
     if len(set(layouts)) == 1:
         return layouts[0]
     rows = Rows("SOURCE", options.source, options.subset, options.split or "train", streaming=True)

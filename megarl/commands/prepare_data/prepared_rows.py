@@ -180,7 +180,9 @@ class RowReader:
                 columns = _with_column(columns, column, _stored(row, column))
         is_text = not problem.turns or problem.turns == ({"role": "user", "content": problem.text},)
         plain: Row = {"question": problem.turns or problem.text}
-        if is_text and not self._keeps_all:
+        if problem.prefill:
+            plain["question"] = (*problem.turns, {"role": "assistant", "content": problem.prefill})
+        elif is_text and not self._keeps_all:
             plain["question"] = problem.text
         if problem.reply and problem.reply != ({"role": "assistant", "content": problem.answer},):
             plain["answer"] = problem.reply

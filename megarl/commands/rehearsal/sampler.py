@@ -67,7 +67,7 @@ class WorstCaseSampler(Sampler):
         responses = await self.pool.generate(requests, endless, n, lambda *_: on_response())
         if step != NO_STEP:
             self.journal_bytes[step] += len(requests) * len(record_of(requests[0].seed, responses[0]))
-        texts = await asyncio.to_thread(self._reader.read, [response.token_ids for response in responses])
+        texts = await asyncio.to_thread(lambda: [self._reader.read(response.token_ids) for response in responses])
         for place, (one, text) in enumerate(zip(responses, texts, strict=True)):
             index = first + place % n
             status = RewardStatus.WRONG if index % 2 else RewardStatus.CORRECT

@@ -237,9 +237,42 @@ def _turn(number: int, message: dict[str, Any]) -> Turn:
     return turn
 
 
+def calls_of(turn: Turn, decodes: bool = True) -> list[dict[str, Any]]:
+    """Return a message's tool calls as templates expect them: a `function` each, with `arguments` as a mapping.
+
+    Unless it `decodes` them, arguments that are a JSON text stay as they are written.
+    """
+    if "tool_calls" not in turn:
+        return []
+    calls = _from_json(turn.get("tool_calls")) or []
+    found = []
+    for call in calls if isinstance(calls, list) else [calls]:
+        call = call if isinstance(call, dict) else {"name": call}
+        function = call.get("function")
+        if not isinstance(function, dict):
+            function = {key: call[key] for key in ("name", "arguments") if key in call}
+        arguments = function.get("arguments") or {}
+        arguments = _from_json(arguments) if decodes else arguments
+        found.append({"type": "function", **call, "function": function | {"arguments": arguments}})
+    return found
+
+
+def _from_json(value: Any) -> Any:
+    if isinstance(value, str):
+        with suppress(ValueError, RecursionError):
+            return json.loads(value)
+    return value
+
+
 def is_empty(turn: Turn) -> bool:
     """Return whether a message has neither text nor a tool call."""
     return not turn["content"].strip() and not turn.get("tool_calls")
+
+
+def is_plain_text(turn: Turn) -> bool:
+    """Return whether a message is the assistant's, with no calls, results or reasoning beside its text."""
+    parts = ("tool_calls", "tool_responses", "reasoning_content", "reasoning", "thinking")
+    return turn["role"] == "assistant" and not any(turn.get(part) for part in parts)
 
 
 def is_trained(turn: Turn) -> bool:

@@ -8,8 +8,10 @@ from datetime import datetime
 from typing import Any
 
 from megarl.config import DataConfig
-from megarl.data.chat.conversations import Turn
+from megarl.data.chat.call_forms import CallForm, probed_form
+from megarl.data.chat.conversations import Turn, calls_of
 from megarl.data.chat.served import in_harmony, is_harmony, served_tool
+from megarl.data.chat.tool_results import in_call_order
 from megarl.data.placeholders import filled
 from megarl.plugins.images import in_parts, placed
 from megarl.runtime.messages.error_text import first_line
@@ -30,6 +32,7 @@ TOOL_NAME = "megarl_probe"
 _SCHEMA = {"type": "object", "properties": {"text": {"type": "string", "description": "A text."}}, "required": ["text"]}
 TOOL = {"type": "function", "function": {"name": TOOL_NAME, "description": "A tool.", "parameters": _SCHEMA}}
 _ONLY_PARTS: dict[str, bool] = {}  # by template
+_CALL_FORMS: dict[str, CallForm] = {}  # likewise
 
 
 class Unwritable(UserError):
@@ -47,8 +50,9 @@ def chat_of(
 
     The last user message is put into data.prompt_template. `fields`: the columns that the templates name.
     Unless the texts mark their places, the `images` begin the first user message.
+    Tool results come in the order of their calls.
     """
-    chat = list(turns) or [{"role": "user", "content": text}]
+    chat = in_call_order(turns) or [{"role": "user", "content": text}]
     if fields and TEMPLATED in fields:
         return placed(chat, images) if images else chat
     for i in [i for i, turn in enumerate(chat) if turn["role"] == "user"][-1:]:
@@ -73,42 +77,39 @@ def reasoning_of(turn: Turn) -> str:
     return next((turn[key] for key in REASONING if isinstance(turn.get(key), str) and turn[key].strip()), "")
 
 
-def calls_of(turn: Turn) -> list[dict[str, Any]]:
-    """Return a message's tool calls as templates expect them: a `function` each, with `arguments` as a mapping."""
-    if "tool_calls" not in turn:
-        return []
-    calls = _decoded(turn.get("tool_calls")) or []
-    found = []
-    for call in calls if isinstance(calls, list) else [calls]:
-        call = call if isinstance(call, dict) else {"name": call}
-        function = call.get("function")
-        if not isinstance(function, dict):
-            function = {key: call[key] for key in ("name", "arguments") if key in call}
-        arguments = _decoded(function.get("arguments") or {})
-        found.append({"type": "function", **call, "function": function | {"arguments": arguments}})
-    return found
+def _for_template(tokenizer: Any, chat: Sequence[Turn], as_parts: bool) -> list[Turn]:
+    """Return the messages with their reasoning, tool calls and images as this template reads them."""
+    messages = [*map(_with_reasoning_fields, chat)]
+    if as_parts or any(turn.get(IMAGE_FILES) for turn in chat):
+        messages = [_in_parts(turn) if as_parts or turn.get(IMAGE_FILES) else turn for turn in messages]
+    if any("tool_calls" in turn for turn in chat):
+        messages = _call_form(tokenizer, as_parts).applied(messages)
+    return messages
 
 
-def _decoded(value: Any) -> Any:
-    if isinstance(value, str):
-        with suppress(ValueError, RecursionError):
-            return json.loads(value)
-    return value
+def _in_parts(turn: Turn) -> Turn:
+    return in_parts(turn, lambda _: {"type": "image"})
 
 
-def _for_template(turn: Turn, as_parts: bool = False) -> Turn:
-    """Return a message with its tool calls decoded, and its reasoning under every name that a template may read."""
-    if as_parts or turn.get(IMAGE_FILES):
-        return _for_template(in_parts(turn, lambda _: {"type": "image"}))
-    if turn["role"] != "assistant":
+def _with_reasoning_fields(turn: Turn) -> Turn:
+    """Return a message with its reasoning under every name that a template may read."""
+    if turn["role"] != "assistant" or not (reasoning := reasoning_of(turn)):
         return turn
-    message = {key: value for key, value in turn.items() if key != "tool_calls"}  # templates test for the key
-    if calls := calls_of(turn):
-        message["tool_calls"] = calls
-    if reasoning := reasoning_of(turn):
-        has_both = calls and turn["content"]  # gpt-oss's template rejects `thinking` beside both
-        message |= dict.fromkeys(REASONING[:2] if has_both else REASONING, reasoning)
-    return message
+    has_both = calls_of(turn) and turn["content"]  # gpt-oss's template rejects `thinking` beside both
+    return turn | dict.fromkeys(REASONING[:2] if has_both else REASONING, reasoning)
+
+
+def _call_form(tokenizer: Any, as_parts: bool) -> CallForm:
+    def text_of(turn: Turn) -> str:
+        chat = [_in_parts(said) if as_parts and said["content"] is not None else said for said in (QUESTION, turn)]
+        with suppress(Exception):  # as in `render`
+            return str(tokenizer.apply_chat_template(chat, tools=[TOOL], tokenize=False))
+        return ""
+
+    template = str(tokenizer.chat_template)
+    if template not in _CALL_FORMS:
+        _CALL_FORMS[template] = probed_form(TOOL_NAME, text_of)
+    return _CALL_FORMS[template]
 
 
 def _reads_only_parts(tokenizer: Any) -> bool:
@@ -158,7 +159,7 @@ def render_all(
     if not any(tools):
         with suppress(Exception):  # any type, as in `render`, which then says what is wrong and where
             as_parts = _reads_only_parts(tokenizer)
-            return _apply(data, tokenizer, [[_for_template(t, as_parts) for t in chat] for chat in chats], True, ())
+            return _apply(data, tokenizer, [_for_template(tokenizer, chat, as_parts) for chat in chats], True, ())
     each = zip(chats, places, tools or [()] * len(chats), strict=True)
     return [render(data, tokenizer, chat, where, tools=own) for chat, where, own in each]
 
@@ -199,7 +200,7 @@ def render_unchecked(
     data: DataConfig, tokenizer: Any, chat: Sequence[Turn], generation: bool, tools: Tools = ()
 ) -> str:
     as_parts = _reads_only_parts(tokenizer)
-    return _apply(data, tokenizer, [_for_template(turn, as_parts) for turn in chat], generation, tools)
+    return _apply(data, tokenizer, _for_template(tokenizer, chat, as_parts), generation, tools)
 
 
 def try_render(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], generation: bool, tools: Tools = ()) -> str:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from megarl.config import DataConfig
+from megarl.data.chat.call_forms import CALL_ID
 from megarl.data.chat.conversations import Turn
 from megarl.data.chat.templates import (
     ANSWER,
@@ -29,7 +30,6 @@ from megarl.types import UserError
 
 # Tags and boxes at the end of a prompt that a response is to fill. Tags that name the speaker don't count.
 OPENINGS = re.compile(r"(?:(?:<(?!(?:assistant|model|bot|ai|gpt|s|bos)>)[A-Za-z]\w*>|\\f?box(?:ed)?\{)\s*)+\Z")
-CALL_ID = "a1b2c3d4e"  # Mistral's templates require nine letters or digits
 
 
 class Frame(NamedTuple):

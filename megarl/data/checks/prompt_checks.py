@@ -15,6 +15,7 @@ from megarl.data.chat.conversations import Turn
 from megarl.data.chat.templates import CLOCK, LOST_TOOLS, QUESTION, chat_of, check_written, shape_of, with_variables
 from megarl.data.chat.token_counts import is_overlong
 from megarl.data.chat.turn_frame import check_opens_turn, closing_tokens, special_ids
+from megarl.data.checks.unanswered_calls import check_results
 from megarl.data.checks.unread_keys import check_keys
 from megarl.data.checks.unusable import MOST_SHARE
 from megarl.data.checks.variables import check_variables
@@ -97,6 +98,7 @@ def check_prompts(
         raise UserError(f"{told[0]}; {RESTORE}")
     if has_messages:
         told += check_keys(problems, str(tokenizer.chat_template) if data.chat_template else "", with_responses)
+        told += check_results(problems)
     if with_responses:
         check_responses(rows, tokenizer)
         told += losses

@@ -12,9 +12,9 @@ import numpy as np
 
 from megarl.config import Config, DataConfig
 from megarl.config.data import SFT_LIMITS
-from megarl.data.chat.conversations import Turn
+from megarl.data.chat.conversations import Turn, calls_of
 from megarl.data.chat.image_processor import image_processor
-from megarl.data.chat.templates import Unwritable, calls_of, reasoning_of, with_variables
+from megarl.data.chat.templates import Unwritable, reasoning_of, with_variables
 from megarl.data.chat.token_counts import TokenCounter, is_overlong
 from megarl.data.chat.turn_frame import frame
 from megarl.data.checks import unusable

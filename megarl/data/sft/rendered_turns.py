@@ -8,20 +8,20 @@ from os.path import commonprefix
 from typing import Any, NamedTuple
 
 from megarl.config import DataConfig
-from megarl.data.chat.conversations import Turn, is_trained
+from megarl.data.chat.conversations import Turn, calls_of, is_trained
 from megarl.data.chat.notation import Notation
 from megarl.data.chat.templates import (
     ANSWER,
     QUESTION,
     Tools,
     Unwritable,
-    calls_of,
     chat_of,
     check_written,
     reasoning_of,
     render,
     shape_of,
 )
+from megarl.data.chat.tool_results import name_of, rounds_of, with_results_apart
 from megarl.data.chat.turn_frame import closing_tokens, frame, role_tokens
 from megarl.data.problems import Problem
 from megarl.rewards.reasoning import ENDS, OPENINGS, TAG
@@ -86,6 +86,7 @@ class Writer:
 
     def runs(self, row: Row) -> tuple[list[Turn], list[Run]]:
         """Return a row's messages, and the sequences that hold its targets."""
+        _check_results(row)
         prompt = chat_of(self._data, row.text, row.turns, row.fields, row.images)
         chat = self._notation.rewritten([*prompt, *(row.reply or [{"role": "assistant", "content": row.answer}])])
         if self._data.assistant_turns == "all":  # but not a greeting that answers nothing
@@ -203,6 +204,15 @@ class Writer:
         if any(text in prompt and text not in context for text in said):  # Mistral's keep `system` only in a prompt
             context = prompt.removesuffix(skipped)
         return context, target, skipped
+
+
+def _check_results(row: Row) -> None:
+    """Raise Unwritable if a result is missing among those of parallel calls: the next turn may rest on it."""
+    for calling in rounds_of(with_results_apart([*row.turns, *row.reply])):
+        if calling.lacks_result:
+            raise Unwritable(
+                f"{row.id}: a parallel call of '{name_of(calling.unanswered[0]):.60}' has no result; add it"
+            )
 
 
 def _one_run(

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 from megarl.config import DataConfig
 from megarl.data.benchmarks import Layout, UnusableRow, list_in, messages_in, tools_in
-from megarl.data.chat.conversations import LOSS_FLAGS, Turn, is_empty, is_trained, reply_of
-from megarl.data.chat.templates import calls_of, reasoning_of
+from megarl.data.chat.conversations import LOSS_FLAGS, Turn, calls_of, is_empty, is_trained, reply_of
+from megarl.data.chat.templates import reasoning_of
 from megarl.data.checks.shown import is_placed
 from megarl.data.columns import Row, folded, has, scalar_of, value_of
 from megarl.data.problems import Problem

@@ -106,7 +106,8 @@ def _grade_given(config: Config, additions: list[Addition], tokenizer: Any) -> N
     """Grade the responses that the hook has given for real rows of one task, and check that most pass."""
     task = config.of_tasks[additions[0].prompt.task]
     given = [(addition.prompt, addition.response.as_sample(0)) for addition in additions if addition.response]
-    texts = Reader(task, tokenizer).read((sample.response_ids for _, sample in given), (p.token_ids for p, _ in given))
+    reader = Reader(task, tokenizer)
+    texts = [reader.read(sample.response_ids, prompt.token_ids, prompt.prefill) for prompt, sample in given]
     state = TrainerState(max_steps=config.run.steps)
     with unless_down(config), reward_pool(impatient(task.reward)) as pool:
         verdicts = [

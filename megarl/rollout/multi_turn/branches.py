@@ -227,7 +227,7 @@ class Branches:
         whole = dialogue.hear(response := response.cut(room))
         self._is_cut = is_cut = response.truncated and not dialogue.room
         self._latest, self._refused, self._overflowed = dialogue, [], None
-        text, message, bad_calls = _up_to(asked.stop, whole), dict[str, Any](), 0
+        text, message, bad_calls = dialogue.prefill + _up_to(asked.stop, whole), dict[str, Any](), 0
         if asked.parse != "nothing":  # a message lacks the stop text, as in OpenAI's API
             content = min([text, *map(text.removesuffix, asked.stop)], key=len)
             tools = dialogue.tools if asked.parse == "tools" else ()
