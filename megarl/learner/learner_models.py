@@ -33,7 +33,7 @@ from megarl.learner.modules.token_rows import add_token_rows, sum_tied_gradients
 from megarl.learner.offload import LearnerOffload
 from megarl.learner.trainable import Trainable
 from megarl.learner.weights import WeightStream, load_hf_weights
-from megarl.models.family import architecture, read_hf_config
+from megarl.models.family import architecture, for_length, read_hf_config
 from megarl.models.storage.export import PolicyFiles
 from megarl.models.storage.hugging_face import export_model
 from megarl.models.weights import to_store
@@ -108,6 +108,7 @@ class LearnerModels:
                 sum_tied_gradients(model)
 
         learner = self.kernels.learner.without_recompute() if is_frozen else self.kernels.learner
+        hf_config = for_length(hf_config, self.config.max_sequence_tokens)
         megatron_config = transformer_config(hf_config, learner, self.config.model.precision)
         megatron_config.perform_initialization = False  # every weight is loaded
         megatron_config.finalize_model_grads_func = reduce_gradients

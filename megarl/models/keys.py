@@ -95,6 +95,7 @@ FIXED: dict[str, tuple[Any, ...]] = {
     "torchscript": (False,),
     "use_bfloat16": (False,),
 }
+LONG_ROPE_FACTORS = ("short_factor", "long_factor")  # lists, with a divisor for each frequency
 ROPE = {
     "default": {"rope_theta"},
     "linear": {"rope_theta", "factor"},
@@ -218,15 +219,17 @@ def check_rope(parameters: Mapping[str, Any], family: Family) -> None:
     """Raises UserError for rotary parameters, as transformers reads them, that change more than the frequencies."""
     kind, kinds = parameters.get("rope_type", "default"), ROPE | dict(family.rope_types)
     # YaRN's factor applies to whole queries and keys: also to dimensions that aren't rotated, and in layers whose
-    # frequencies aren't scaled.
-    if kind == "yarn" and ("partial_rotary_factor" in family.read or family.rope_per_layer_type):
+    # frequencies aren't scaled. A family that names it in its `rope_types` applies it as transformers does.
+    is_uneven = "partial_rotary_factor" in family.read or family.rope_per_layer_type
+    if kind == "yarn" and is_uneven and kind not in family.rope_types:
         _refuse(family, "rope_type", kind, kinds.keys() - {"yarn"})
     if kind not in list(kinds):  # a list, for the value may not be hashable
         _refuse(family, "rope_type", kind, kinds)
     unknown = {}
     for key, value in parameters.items():
         if key in kinds[kind]:
-            if not isinstance(value, int | float) or not 0 < value < float("inf"):
+            numbers = value if key in LONG_ROPE_FACTORS and isinstance(value, list) else [value]
+            if not all(isinstance(number, int | float) and 0 < number < float("inf") for number in numbers):
                 raise UserError(f"config.json: {key}={_shown(value)} of rope_type {kind} is not a number above 0")
         elif key not in ("rope_type", "type", *family.read) and value not in (None, 1):
             unknown[key] = value

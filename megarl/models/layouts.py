@@ -190,6 +190,17 @@ class QueryGroups(Layout):
 
 
 @dataclass(frozen=True)
+class StackedQueryGroups(QueryGroups):
+    """The same from one tensor, whose `sections` are all queries, all keys and all values. A rank has whole groups."""
+
+    def pack(self, parts: Sequence[Tensor], arch: ModelDims) -> Tensor:
+        return super().pack(self.sections_of(parts[0]), arch)
+
+    def unpack(self, shard: Tensor, arch: ModelDims) -> list[Tensor]:
+        return [torch.cat(super().unpack(shard, arch))]
+
+
+@dataclass(frozen=True)
 class Transposed(Layout):
     """A row-parallel weight that is stored with its inputs first."""
 

@@ -34,7 +34,7 @@ def test_what_transformers_itself_rounds_in_bf16_is_no_disagreement(qwen3, monke
     tokens, read = torch.arange(2, 22), compare.read_by_transformers
     (exact,) = read(qwen3, torch.float32, [tokens])
 
-    def rounding(folder, dtype, sequences):
+    def rounding(folder, dtype, sequences, run_tokens):
         off = 0.3 * (dtype == torch.bfloat16)
         return [compare.Reading(exact.logprobs + off, {name: (1 + off) * x for name, x in exact.parts.items()})]
 

@@ -31,6 +31,7 @@ CHAT = (
 AS_ON_CPUS = {"model.precision": "fp32", "rollout.engines": 1}  # so that a case means the same on emulated GPUs
 SHORT = 28  # positions: enough for a prompt and 8 tokens
 YARN = {"rope_type": "yarn", "rope_theta": 10000.0, "factor": 4.0, "original_max_position_embeddings": SHORT}
+OWN_ROPE = ("gemma", "glm", "olmo3", "phi3")
 TRAITS = {
     "deep": {"num_hidden_layers": 6},
     "wide": {"intermediate_size": 128},
@@ -141,8 +142,8 @@ def model(cache, traits, seed):
     family, changes = traits[0], {key: value for trait in traits for key, value in TRAITS.get(trait, {}).items()}
     if family == "built-in" and (changes or "images" in traits):
         family = "qwen2"
-    if family in FAMILIES and (FAMILIES[family].hybrid or family.startswith(("gemma", "glm"))) and "yarn" in traits:
-        del changes["rope_parameters"], changes["max_position_embeddings"]  # they take no YaRN
+    if family in FAMILIES and (FAMILIES[family].hybrid or family.startswith(OWN_ROPE)) and "yarn" in traits:
+        del changes["rope_parameters"], changes["max_position_embeddings"]  # they take no YaRN, or have their own
     elif "yarn" in traits:
         changes["rope_parameters"] = FAMILIES[family].keys.get("rope_parameters", {}) | YARN
     if "all_experts" in traits and family in FAMILIES and FAMILIES[family].experts:

@@ -20,6 +20,8 @@ MAY_ROUND = {
     "megarl.learner.modules.layers:RMSNorm.forward": "activations",
     "megarl.learner.modules.layers:ReplicatedLinear.forward": "activations",
     "megarl.learner.modules.layers:RotaryAttention._attend": "activations",
+    "megarl.learner.modules.norms:_ShardedNorm.forward": "activations",
+    "megarl.learner.modules.norms:_ShardedNorm.backward": "a micro-batch's gradients",
     "megarl.ops.rotary:Angles.of": "cosines and sines, as in the engines",
     "megarl.learner.checks.kernel_check:attention_errors": "the gradients of the kernel check",
     "megarl.learner.checks.kernel_check:_against_the_host": "the gradients of the kernel check",

@@ -114,6 +114,10 @@ FULL = {
         {"EMULATED_NO_IPC": "export"},
         ("pinned host memory",),
     ),
+    "smollm3": Job("smollm3", 1, SHARED),
+    "olmo3": Job("olmo3", 2, f"{TP} learner.tensor_model_parallel_size=2"),
+    "granite": Job("granite", 1, NO_DYNAMO),
+    "phi3 adapters": Job("phi3", 2, f"{NO_DYNAMO} {TP} {LORA}"),
     "qwen3_moe adapters awake": Job("qwen3_moe", 1, f"{NO_DYNAMO} {AWAKE} {FEW} {EXPERT_LORA} {SHARED}"),
     "qwen2 restarted awake": Job(
         "qwen2", 2, f"{NO_DYNAMO} {AWAKE}", {"MEGARL_FAILPOINT": "engine 1.1 generation 3"}, ("starting another",)

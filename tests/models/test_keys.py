@@ -263,6 +263,9 @@ UNDERSTOOD = {
     "keys that say the usual": {**LLAMA, "partial_rotary_factor": 1.0, "quantization_config": None, "mlp_bias": False},
 }
 # name -> (the file, the key that the refusal names)
+SMALL = {"hidden_size": 64, "num_attention_heads": 4, "num_hidden_layers": 2}
+OLMO3, GRANITE, PHI3 = (SMALL | {"model_type": model_type} for model_type in ("olmo3", "granite", "phi3"))
+LONG_ROPE = {"type": "longrope", "short_factor": [1.0] * 8, "long_factor": [2.0] * 8}
 REFUSED = {
     "a bias that the family lacks": ({**QWEN3_MOE, "qkv_bias": True}, "qkv_bias=true is not supported"),
     "no bias where the family has one": ({**QWEN2, "qkv_bias": False}, "qkv_bias=false is not supported"),
@@ -320,6 +323,16 @@ REFUSED = {
         'write "attention_factor": 1 in its place',
     ),
     "Gemma with yarn": ({**GEMMA3, "rope_scaling": YARN}, 'rope_type="yarn"'),
+    "OLMo's yarn for no type of layer": ({**OLMO3, "rope_parameters": YARN}, "move its keys into"),
+    "OLMo's yarn in windows": ({**OLMO3, "rope_parameters": {"sliding_attention": YARN}}, "only for full_attention"),
+    "Granite that vLLM gives sinks": ({**GRANITE, "layer_types": ["full_attention"] * 2}, "layer_types"),
+    "Granite's logits over zero": ({**GRANITE, "logits_scaling": 0}, "logits_scaling=0 is not a number above 0"),
+    "Phi-3's window": ({**PHI3, "sliding_window": 2047}, "sliding_window=2047"),
+    "a factor of LongRoPE that vLLM ignores": (
+        {**PHI3, "rope_scaling": {**LONG_ROPE, "attention_factor": 1.5}},
+        "attention_factor=1.5",
+    ),
+    "LongRoPE over zero": ({**PHI3, "rope_scaling": {**LONG_ROPE, "long_factor": [0] * 8}}, "long_factor=[0,"),
     "Gemma with soft caps": ({**GEMMA3, "final_logit_softcapping": 30.0}, "final_logit_softcapping=30.0"),
     "Gemma that sees ahead": ({**GEMMA3, "use_bidirectional_attention": True}, "use_bidirectional_attention=true"),
     "gpt-oss with windows everywhere": ({**GPT_OSS, "layer_types": ["sliding_attention"] * 2}, "layer_types"),

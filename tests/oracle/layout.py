@@ -7,6 +7,8 @@ from torch import Tensor
 
 LINEAR = {
     **{f"{hf}.{x}_proj": "self_attention.linear_qkv" for hf in ("self_attn", "mixer") for x in "qkv"},
+    "self_attn.qkv_proj": "self_attention.linear_qkv",
+    "mlp.gate_up_proj": "mlp.linear_fc1",
     "mixer.o_proj": "self_attention.linear_proj",
     "mixer.in_proj": "self_attention.in_proj",
     "self_attn.o_proj": "self_attention.linear_proj",
@@ -134,6 +136,10 @@ class Megatron:
         whole = self._tensors[key]
         if part in ("gate_proj", "up_proj") and ".mixer." not in name:
             return whole.chunk(2)[part == "up_proj"]
+        if part == "qkv_proj":
+            heads = whole.unflatten(0, (self._config.num_key_value_heads, -1))
+            size = self._config.hidden_size // self._config.num_attention_heads
+            return torch.cat([rows.flatten(0, 1) for rows in heads.tensor_split([-2 * size, -size], dim=1)])
         others = [other for other in ("k_proj", "v_proj") if name.replace(part, other) in self._weights]
         if ".linear_qkv." not in key or not others:
             return whole

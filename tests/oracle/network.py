@@ -83,6 +83,7 @@ class Network:
         with Intercepted(weights[EMBEDDING].dtype, routes, engines, self._experts) as seen:
             own = {name: weight for name, weight in weights.items() if name in self.weights and name != HEAD}
             hidden = self._hidden(own, inputs, [image for s in responses for image in s.images])
+        hidden = hidden / getattr(self.config, "logits_scaling", 1)  # Granite's; megarl's critic reads it too
         real = is_real.flatten()
         return Pass(
             hidden[torch.tensor(predicts)],

@@ -69,6 +69,10 @@ def shrunk(keys, first_special):
             number = first_special + {"bos": 1, "eos": 2}.get(key[:3], 3)
             level[key] = [number, first_special + 4] if isinstance(level[key], list) else number
     layers = 6 if "gemma" in keys["model_type"] else 4 if "qwen3_5" in keys["model_type"] else 2
+    if keys["model_type"] in ("smollm3", "olmo3"):
+        layers = 4
+    if "full_attn_mod" in keys:  # Phi-4-mini, whose factors are for heads of 128, and whose window hides no token
+        text |= {"hidden_size": 512, "sliding_window": 262144}
     if keys["model_type"].startswith("gemma4"):
         text["layer_types"] = text["layer_types"][-2:] * 3
         text |= {"num_global_key_value_heads": 1} if text["num_global_key_value_heads"] else {}
@@ -118,6 +122,8 @@ def tensor_shapes(row, keys):
 def _layer(row, kind, text, number, is_stacked):
     hidden = text["hidden_size"]
     shapes = _norms(hidden, "input_layernorm", "post_attention_layernorm")
+    if kind == "olmo3":
+        shapes = _norms(hidden, "post_attention_layernorm", "post_feedforward_layernorm")
     if "gemma" in kind:
         shapes |= _norms(hidden, "pre_feedforward_layernorm", "post_feedforward_layernorm")
     if text["linear_num_key_heads"] and text["layer_types"][number] == "linear_attention":
@@ -128,6 +134,9 @@ def _layer(row, kind, text, number, is_stacked):
         shapes["self_attn.rotary_emb.inv_freq"] = (32,)
     has_experts = text["num_experts_per_tok"] and number >= (text["first_k_dense_replace"] or 0)
     mlp = _experts(kind, text, is_stacked) if has_experts else _mlp(hidden, text["intermediate_size"])
+    if kind == "phi3":
+        features = text["intermediate_size"]
+        mlp = {"gate_up_proj.weight": (2 * features, hidden), "down_proj.weight": (hidden, features)}
     return shapes | _under("mlp.", mlp)
 
 
@@ -136,6 +145,10 @@ def _attention(kind, text):
     size = text["head_dim"] or (256 if kind == "gemma3" else hidden // heads)
     rows = {"q": heads * size * (2 if text["attn_output_gate"] else 1), "k": kv_heads * size, "v": kv_heads * size}
     shapes = {f"{x}_proj.weight": (n, hidden) for x, n in rows.items()} | {"o_proj.weight": (hidden, heads * size)}
+    if kind == "phi3":
+        return {"qkv_proj.weight": (sum(rows.values()), hidden), "o_proj.weight": (hidden, heads * size)}
+    if kind == "olmo3":
+        return shapes | _norms(rows["q"], "q_norm") | _norms(rows["k"], "k_norm")
     if kind.startswith("qwen2") or text["attention_bias"]:
         shapes |= {f"{x}_proj.bias": (n,) for x, n in rows.items()}
     if kind.startswith(("qwen3", "gemma")) or text["use_qk_norm"]:

@@ -255,6 +255,35 @@ QWEN2_5_VL["vision_config"] |= {"in_chans": 3, "out_hidden_size": 3584, "spatial
 QWEN3_VL_MOE = QWEN3_VL | sizes(48, 2048, 6144, 32, 4, 151936, 262144) | {"norm_topk_prob": True}
 QWEN3_VL_MOE |= {"num_experts": 128, "num_experts_per_tok": 8, "moe_intermediate_size": 768}
 QWEN3_VL_MOE |= {"decoder_sparse_step": 1, "mlp_only_layers": []}
+SMOLLM3 = causal("smollm3", "SmolLM3", 1e-6, 5000000.0, attention_bias=False, mlp_bias=False, pretraining_tp=2, **TIED)
+SMOLLM3 |= sizes(36, 2048, 11008, 16, 4, 128256, 65536) | {"layer_types": ["full_attention"] * 36, "rope_scaling": None}
+SMOLLM3 |= {"no_rope_layer_interval": 4, "no_rope_layers": [1, 1, 1, 0] * 9}
+SMOLLM3 |= {"sliding_window": None, "use_sliding_window": False, "pad_token_id": 128004}
+OLMO3_ROPE = {"rope_type": "yarn", "factor": 8.0, "original_max_position_embeddings": 8192, "beta_fast": 32}
+OLMO3_ROPE |= {"beta_slow": 1, "attention_factor": 1.2079441541679836}
+GRANITE = causal("granite", "Granite", 1e-5, 1e7, attention_bias=False, mlp_bias=False, rope_scaling=None, **TIED)
+GRANITE |= {"attention_multiplier": 0.0078125, "embedding_multiplier": 12.0, "residual_multiplier": 0.22}
+GRANITE |= {"logits_scaling": 16.0, "pad_token_id": 0}
+PHI = causal("phi3", "Phi3", 1e-5, 10000.0, attention_bias=False, embd_pdrop=0.0, resid_pdrop=0.0, pad_token_id=0)
+PHI_4 = PHI | sizes(40, 5120, 17920, 40, 10, 100352, 16384) | {"rope_theta": 250000, "rope_scaling": None}
+PHI_4 |= {"auto_map": {}, "original_max_position_embeddings": 16384, "sliding_window": None}
+PHI_4_MINI = PHI | sizes(32, 3072, 8192, 24, 8, 200064, 131072) | TIED | {"sliding_window": 262144}
+PHI_4_MINI |= {"full_attn_mod": 1, "interpolate_factor": 1, "lm_head_bias": False, "mlp_bias": False}
+PHI_4_MINI |= {"original_max_position_embeddings": 4096, "partial_rotary_factor": 0.75}
+# Its long factors rise like these, from 1 to 47.77.
+PHI_4_MINI["rope_scaling"] = {"type": "longrope", "short_factor": [1.0] * 48, "long_factor": [*range(1, 49)]}
+PHI_4_MINI["auto_map"] = {
+    "AutoConfig": "configuration_phi3.Phi3Config",
+    "AutoModelForCausalLM": "modeling_phi3.Phi3ForCausalLM",
+    "AutoTokenizer": "Xenova/gpt-4o",
+}
+
+
+def olmo3(layers, hidden, mlp, heads, kv_heads):
+    keys = causal("olmo3", "Olmo3", 1e-6, 500000, attention_bias=False, rope_scaling=OLMO3_ROPE, pad_token_id=100277)
+    keys |= {"layer_types": (["sliding_attention"] * 3 + ["full_attention"]) * (layers // 4), "sliding_window": 4096}
+    return keys | sizes(layers, hidden, mlp, heads, kv_heads, 100278, 65536)
+
 
 LISTED = {
     "Llama-2-7b": Listed(
@@ -352,6 +381,13 @@ LISTED = {
     "gemma-4-E2B": Listed(4.63, gemma4(GEMMA4_E2B, period=5, **TIED), **GEMMA_TOKENIZER),
     "gemma-4-12B": Listed(11.91, gemma4({}, model_type="gemma4_unified"), **GEMMA_TOKENIZER),
     "gemma-4-26B-A4B": Listed(25.23, gemma4(GEMMA4_A4B, **TIED), stacked=("model.",), **GEMMA_TOKENIZER),
+    "SmolLM3-3B": Listed(3.075, SMOLLM3),
+    "Olmo-3-7B": Listed(7.298, olmo3(32, 4096, 11008, 32, 32), "GPT2Tokenizer"),
+    "Olmo-3-32B": Listed(32.23, olmo3(64, 5120, 27648, 40, 8), "GPT2Tokenizer"),
+    "granite-3.3-8b": Listed(8.17, GRANITE | sizes(40, 4096, 12800, 32, 8, 49159, 131072), "GPT2Tokenizer"),
+    "granite-4.1-8b": Listed(8.38, GRANITE | sizes(40, 4096, 12800, 32, 8, 100352, 131072), "GPT2Tokenizer"),
+    "phi-4": Listed(14.66, PHI_4, "GPT2Tokenizer"),
+    "Phi-4-mini": Listed(3.836, PHI_4_MINI, "GPT2Tokenizer"),
     "Nemotron-3-Nano": Listed(31.58, NANO, dtypes=BIAS),
     "Nemotron-3-Ultra": Listed(549.3, ULTRA, dtypes=BIAS),
     "Nemotron-H-56B": Listed(56.3, NEMOTRON_H),

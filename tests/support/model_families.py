@@ -107,6 +107,13 @@ NEMOTRON_MOE |= {"moe_shared_expert_intermediate_size": 96, "routed_scaling_fact
 NEMOTRON_MOE["hybrid_override_pattern"] = "ME*EM"
 NEMOTRON_LATENT = NEMOTRON_MOE | {"moe_latent_size": 96, "num_key_value_heads": 1, "num_nextn_predict_layers": 1}
 NEMOTRON_LATENT["hybrid_override_pattern"] = "MEM*E"
+# YaRN's factor misses the layer without RoPE, and in OLMo the layers with a window.
+SMOLLM3 = {"rope_parameters": YARN | {"rope_theta": 10000.0}}
+OLMO3 = {"sliding_window": 8, "rope_scaling": YARN | {"attention_factor": 1.2}}
+GRANITE = {"embedding_multiplier": 3.0, "attention_multiplier": 0.1, "residual_multiplier": 0.5, "logits_scaling": 1.5}
+# Phi-4-mini's RoPE, but with one set of factors: transformers would choose by the batch. test_long_rope.py has two.
+LONG_ROPE = {"rope_type": "longrope"} | dict.fromkeys(("short_factor", "long_factor"), [1 + i / 4 for i in range(12)])
+PHI3 = {"partial_rotary_factor": 0.75, "original_max_position_embeddings": 128, "rope_parameters": LONG_ROPE}
 
 FAMILIES = {
     "llama": Family(tied=True),
@@ -143,6 +150,12 @@ FAMILIES |= {
     "nemotron_latent": replace(nemotron, keys=NEMOTRON_LATENT, experts=True, finish=with_named_mtp_head),
 }
 FAMILIES |= {"gemma4": wrapped("gemma4_e"), "gemma4_unified": wrapped("gemma4_text")}
+FAMILIES |= {
+    "smollm3": Family(tied=True, keys=SMOLLM3),
+    "olmo3": Family(keys=OLMO3),
+    "granite": Family(tied=True, keys=GRANITE),
+    "phi3": Family(tied=True, keys=PHI3),
+}
 
 
 def families_with(**traits: bool) -> list[str]:

@@ -31,7 +31,7 @@ from megarl.learner.model import Stage, transformer_config
 from megarl.learner.modules.experts import group_experts
 from megarl.learner.modules.lora import add_adapters
 from megarl.learner.weights import named_weights
-from megarl.models.family import read_hf_config
+from megarl.models.family import for_length, read_hf_config
 from megarl.runtime.libraries.patches import patched
 from megarl.runtime.memory import has_room_for
 from megarl.runtime.phases import report_progress
@@ -318,10 +318,8 @@ def _weights(stage: Stage, learner: Learner) -> dict[str, Any]:
 def _build_reference(learner: Learner, place: int, index: int) -> Stage:
     """Build a model that has only this layer of this chunk, in fp32, with the run's adapters but without weights."""
     options = learner.config.learner.model_copy(update={"megatron": {}, "recompute": "none", "router_aux_loss": 0.0})
-    config, builder = (
-        transformer_config(read_hf_config(learner.config.model.path), options, "fp32"),
-        builder_of(learner.arch),
-    )
+    hf_config = for_length(read_hf_config(learner.config.model.path), learner.config.max_sequence_tokens)
+    config, builder = transformer_config(hf_config, options, "fp32"), builder_of(learner.arch)
     config.perform_initialization = False
     virtual_stage = place if len(learner.policy.chunks) > 1 else None
     block = builder.block_spec(config, virtual_stage)

@@ -27,4 +27,5 @@ BUILDERS: dict[type[Architecture], type[Builder]] = {
 
 
 def builder_of(arch: Architecture) -> Builder:
-    return BUILDERS[type(arch)](arch)
+    """Return the builder of the nearest class that has one. Most families need only the common one."""
+    return next(BUILDERS[base] for base in type(arch).__mro__ if base in BUILDERS)(arch)

@@ -64,6 +64,11 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
     is_limited = command != "sft" or len(config.sft_limits) == len(SFT_LIMITS)  # else the model's positions limit rows
     if is_limited and (too_long := _too_long(config, arch)):
         raise UserError(too_long)
+    if not is_limited and arch.short_positions:
+        raise UserError(
+            f"this model's LongRoPE has other frequencies for sequences above {arch.short_positions} tokens; set both "
+            "data.max_prompt_tokens and rollout.max_response_tokens, whose sum chooses them"
+        )
     is_own_teacher = command == "train" and config.has_local_reference and not config.model.reference
     if is_own_teacher and (too_long := _too_long_for_teacher(config, arch)):
         raise UserError(too_long)
@@ -211,6 +216,12 @@ def _check_lora(config: Config, lora: LoraConfig, arch: Architecture) -> None:
 
 def _too_long_for_teacher(config: Config, arch: Architecture) -> str | None:
     """Return one line if the longest teacher prompt with its response has more tokens than the model has positions."""
+    if arch.short_positions and config.max_sequence_tokens <= arch.short_positions < config.max_teacher_tokens:
+        return (
+            f"a teacher prompt and its response may have {config.max_teacher_tokens} tokens, but this run has "
+            f"LongRoPE's frequencies for up to {arch.short_positions}; set recipe.max_teacher_prompt_tokens="
+            f"{arch.short_positions - config.rollout.max_response_tokens}"
+        )
     if config.max_teacher_tokens <= arch.max_position_embeddings:
         return None
     return (

@@ -67,7 +67,7 @@ class Served:
 def test_an_engine_computes_the_learners_policy_also_after_sleep(name, tiny_model, mesh, tmp_path, without_torchvision):
     family, size = (
         FAMILIES[name],
-        1 + (name in ("qwen2", "qwen3_5_text", "moonlight", "gemma4_text", "gemma4_e", "nemotron_h")),
+        1 + (name in ("qwen2", "qwen3_5_text", "moonlight", "gemma4_text", "gemma4_e", "nemotron_h", "phi3")),
     )
     config = config_of(tiny_model(name), family.served_in, tensor_parallel_size=size)
     served, rounding = Served(config, mesh, tmp_path), {"fp32": 1e-5, "bf16": 0.1}[family.served_in]
