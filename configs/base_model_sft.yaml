@@ -1,5 +1,6 @@
 # Train the built-in task's base model on demonstrations in mixed styles: one rank, one CPU core, under three minutes.
 run:
+  job: sft
   dir: runs/base_model
   steps: 1000
   checkpoint_every: 0

@@ -4,7 +4,7 @@
 #   sbatch --nodes=2 --gpus-per-node=8 --time=24:00:00 launch/slurm.sbatch train configs/x.yaml key=value ...
 #
 # The checkout and the working directory (sbatch --chdir) must be on a file system that every node sees. Arguments are
-# megarl's own; train and sft also get --resume, so they continue from the run's latest checkpoint if there is one. The
+# megarl's own; training jobs also get --resume, so they continue from the run's latest checkpoint if there is one. The
 # run folder is run.dir from the arguments (not from the config), else runs/<job name>-<job id>; set run.dir to continue
 # the run in a later job. A study uses the first node and its own study.dir; if the nodes have no internet, first run
 # `megarl study CONFIG --prepare` on the login node, and submit with HF_HUB_OFFLINE=1.
@@ -16,7 +16,7 @@
 #   SPARE_NODES     how many of the job's nodes wait to replace a lost one (0)
 #   MAX_RESTARTS, JOIN_SECONDS, HEALTH_CHECK    see launch/torchrun.sh
 #
-# After a crash, a hang or a lost node, train and sft restart within the job. If too few healthy nodes are left, or the
+# After a crash, a hang or a lost node, training jobs restart within the job. If too few healthy nodes are left, or the
 # first node's launcher dies, this script requeues the job without the faulty nodes, at most three times without a new
 # checkpoint.
 #
@@ -69,8 +69,8 @@ for argument in "$@"; do
 done
 [[ $run_dir != \~/* ]] || run_dir=~/${run_dir#\~/} # no shell expands ~ there, but megarl does
 [[ $run_dir == /* ]] || run_dir=$PWD/$run_dir      # also valid in a container
-[[ $command =~ ^(train|sft|eval|rehearse)$ ]] && arguments+=("run.dir=$run_dir")
-[[ $command == train || $command == sft ]] && arguments+=(--resume)
+[[ $command =~ ^(train|sft|dpo|eval|rehearse)$ ]] && arguments+=("run.dir=$run_dir")
+[[ $command =~ ^(train|sft|dpo)$ ]] && arguments+=(--resume)
 if [[ $command == rehearse ]]; then # it has nothing to save or continue, and leaves the run folder alone
     run_dir=$run_dir.rehearsal
 else
@@ -224,7 +224,7 @@ env -u SLURM_GPUS_ON_NODE srun --relative=0 --nodes="$tasks" --ntasks="$tasks" -
     ${SRUN_OPTIONS:-} bash -c "$task" megarl "$PWD" "$ended" "$root/launch/torchrun.sh" "${arguments[@]}" &
 srun=$!
 # srun would wait for ever for a frozen node, and the first node for one whose task has ended.
-lacks_nodes() { [[ $command =~ ^(train|sft)$ ]] && (($(cat "$ended".* 2>/dev/null | wc -l) > SPARE_NODES)); }
+lacks_nodes() { [[ $command =~ ^(train|sft|dpo)$ ]] && (($(cat "$ended".* 2>/dev/null | wc -l) > SPARE_NODES)); }
 looks=0 give_up=
 while kill -0 "$srun" 2>/dev/null; do
     sleep 0.5 || true
@@ -244,7 +244,7 @@ remove_own_stop
 ls "$run_dir" >/dev/null || true # makes NFS show another node's new file
 unavailable=69 # the run can continue, but not on these nodes
 [[ ! -e $ended ]] || status=$(<"$ended")
-if [[ $command =~ ^(train|sft)$ && ${status:-137} =~ ^(69|13[2-9])$ ]]; then # also if its launcher was killed
+if [[ $command =~ ^(train|sft|dpo)$ && ${status:-137} =~ ^(69|13[2-9])$ ]]; then # also if its launcher was killed
     grep -qsx 2 "$ended".* && status=2 || status=$unavailable                 # 2: a user's error on another node
 fi
 status=${status:-1}

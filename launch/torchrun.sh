@@ -53,7 +53,7 @@ if [[ ${SRUN_OPTIONS:-} == *--container* || ${APPTAINER_CONTAINER:-} ]]; then # 
 fi
 export PYTHONSAFEPATH=1                            # a file such as queue.py here must not replace a library
 export PYTHONPATH=$root${PYTHONPATH:+:$PYTHONPATH} # finds megarl, installed or not
-if [[ $1 != train && $1 != sft && $1 != rehearse ]]; then # other commands have no ranks: one process, on the first node
+if [[ ! $1 =~ ^(train|sft|dpo|rehearse)$ ]]; then # other commands have no ranks: one process, on the first node
     ((${NODE_RANK:-${SLURM_NODEID:-0}} > 0)) || exec "$python" -m megarl.cli "$@"
     exit 0
 fi

@@ -21,7 +21,7 @@ def main() -> None:
         return print(version_line())
     _use_utf8()
     try:
-        if sys.argv[1:2] in (["train"], ["sft"], ["eval"], ["rehearse"]):
+        if sys.argv[1:2] in (["train"], ["sft"], ["dpo"], ["eval"], ["rehearse"]):
             restart_to_fork()
         with importing():
             from megarl import cli

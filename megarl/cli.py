@@ -1,4 +1,4 @@
-"""The command line: megarl train | sft | eval | study CONFIG [section.key=value ...], and the other commands."""
+"""The command line: megarl train | sft | dpo | eval | study CONFIG [section.key=value ...], and the other commands."""
 
 if __name__ == "__main__":  # as `python -m megarl`, which prepares the process for the imports below
     import runpy

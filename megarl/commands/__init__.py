@@ -1,1 +1,1 @@
-"""One module or package per command other than train, sft and eval."""
+"""One module or package per command other than train, sft, dpo and eval."""

@@ -61,7 +61,7 @@ def doctor(name: str | None, overrides: list[str], as_json: bool, validated: int
     if as_json:
         print(json.dumps([_row(part, finding) for part, finding in findings.items()], indent=2))
     else:
-        _show(run.findings, of_machine)
+        _show(run.findings, of_machine, run.config.run.job if run.config else "train")
     return all(finding.severity != "fails" for finding in findings.values())
 
 
@@ -99,14 +99,14 @@ def _concerns(config: Config, part: str, finding: Finding) -> bool:
     return finding.verdict != "warning" or needs.get(part, True)
 
 
-def _show(of_config: dict[str, Finding], of_machine: dict[str, Finding]) -> None:
+def _show(of_config: dict[str, Finding], of_machine: dict[str, Finding], job: str) -> None:
     """Print the verdict, and then the findings. With a config, those about the machine only if something is amiss."""
     console = PlainConsole()
     faults = [part for part, finding in of_machine.items() if finding.verdict == "fails"]
     if of_config:
         of_machine = {part: finding for part, finding in of_machine.items() if finding.verdict != "ok"}
     if of_config and of_config["config"].verdict == "fails":
-        console.print(Text("megarl train would be refused", style=STYLES["fails"]))
+        console.print(Text(f"megarl {job} would be refused", style=STYLES["fails"]))
     elif faults:
         console.print(Text(f"this machine isn't ready: see {', '.join(faults)}", style=STYLES["fails"]))
     elif not of_config:
@@ -232,25 +232,39 @@ MACHINE: dict[str, Callable[[], Finding]] = {
 
 
 def check_config(config: Config, weights: bool = True, validated: int | None = None) -> dict[str, Finding]:
-    """Report what `megarl train` would refuse or warn about, a prompt of each source, and faulty tasks."""
+    """Report what the config's job would refuse or warn about, a prompt of each source, and faulty tasks."""
     from megarl.loop.preflight import check_run
     from megarl.run.resume import held_by
 
-    resume = held_by(Path(config.run.dir)) == "train"
+    job = config.run.job
+    resume = held_by(Path(config.run.dir)) == job
     with collecting() as found:
         try:
-            checked = check_run(config, "train", resume=resume, weights=weights)
+            checked = check_run(config, job, resume=resume, weights=weights)
         except UserError as error:
             raise UserError("\n".join([str(error), *map(str, found)])) from None
     previews = checked.data.previews
     keys = " ".join(sorted({finding.key for finding in found} - {""}))
     warnings = [finding.severity for finding in found if isinstance(finding.severity, Severity)]
-    lines = ["megarl train --resume would continue" if resume else "megarl train would start", *map(str, found)]
+    lines = [f"megarl {job} --resume would continue" if resume else f"megarl {job} would start", *map(str, found)]
     verdict = Finding("\n".join(lines), max(warnings, key=[*Severity].index) if warnings else "ok", key=keys)
     prompts = {
         f"prompt {number}": Finding(f"{title}\n{text}") for number, (title, text) in enumerate(previews.items(), 1)
     }
-    return {"config": verdict} | prompts | _validation(checked, validated)
+    return {"config": verdict} | prompts | (_rows(checked) if config.is_offline else _validation(checked, validated))
+
+
+def _rows(checked: CheckedRun) -> dict[str, Finding]:
+    """Say what an offline job would train on, for how long and at which rate."""
+    config, lines = checked.config, []
+    for split, selection in checked.data.selections.items():
+        key = "data.train" if split == "train" else "data.validation"
+        counts = f"{selection.kept.total():,} rows, {selection.too_long.total():,} over the token limits"
+        lines.append(f"{key}: {counts}, {len(checked.data.unusable(config, split)):,} unusable")
+    lines.append(
+        f"{config.run.steps:,} steps of {config.schedule.prompts_per_step:,} rows, optim.lr={config.optim.lr:g}"
+    )
+    return {"rows": Finding("\n".join(lines))}
 
 
 def _validation(checked: CheckedRun, count: int | None) -> dict[str, Finding]:
@@ -279,8 +293,10 @@ def needed_gib(config: Config) -> dict[str, float]:
     from megarl.models.family import architecture, read_hf_config
     from megarl.models.storage.find_checkpoint import complete_checkpoints, step_of
     from megarl.planner.disk import disk_bytes, planned_sizes
+    from megarl.planner.offline import offline_sizes
 
-    sizes = planned_sizes(config, architecture(read_hf_config(config.model.path)))
+    arch = architecture(read_hf_config(config.model.path))
+    sizes = offline_sizes(config, arch) if config.is_offline else planned_sizes(config, arch)
     saved = [*map(step_of, complete_checkpoints(Path(config.run.dir) / "checkpoints"))]
     return {use: size / GIB for use, size in disk_bytes(config, sizes, max(saved, default=0), len(saved)).items()}
 

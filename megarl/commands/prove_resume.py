@@ -32,6 +32,7 @@ from megarl.samples.table import StoredSample
 from megarl.types import UserError
 
 KILLS = ("rank 0 update {}", "rank 0 annotate 2")  # of the run, and of the one that resumes it
+OFFLINE_KILLS = ("rank 0 update {}", "rank 0 update 2")
 TIMED = ("time/", "speed/", "memory/", "engines/")  # metrics that differ between any two runs
 
 EXAMPLES = """\
@@ -45,7 +46,7 @@ def main(arguments: list[str], program: str) -> None:
     parser = argparse.ArgumentParser(
         prog=program, description=(__doc__ or "").partition(": ")[2], epilog=EXAMPLES, formatter_class=HelpFormatter
     )
-    parser.add_argument("config", help="as for megarl train")
+    parser.add_argument("config", help="as for megarl train, sft or dpo, by its run.job")
     parser.add_argument("overrides", nargs="*", default=[], metavar="section.key=value")
     parser.add_argument("--steps", type=int, default=3, help="steps between checkpoints; the run has three checkpoints")
     parser.add_argument("--out", type=path, default=Path("runs/prove_resume"), help="default: %(default)s")
@@ -57,11 +58,12 @@ def main(arguments: list[str], program: str) -> None:
     settings = [*options.overrides, f"run.steps={3 * options.steps}", f"run.checkpoint_every={options.steps}"]
     settings += ["run.keep_samples=null", "run.mirror=null"]
     config = load_config(options.config, settings)
-    check_libraries(*libraries_of(config, "train"))
+    check_libraries(*libraries_of(config, config.run.job))
     keep_private(options.out, config, options.config)  # which also has the runs' output
     whole, killed = options.out / "whole", options.out / "killed"
     console = PlainConsole()
-    first, second = (kill.format(2 * options.steps + 1) for kill in KILLS)  # the first checkpoint is whole by then
+    kills = OFFLINE_KILLS if config.is_offline else KILLS
+    first, second = (kill.format(2 * options.steps + 1) for kill in kills)  # the first checkpoint is whole by then
     for folder, resume, kill in (
         (whole, False, ""),
         (killed, False, first),
@@ -69,7 +71,7 @@ def main(arguments: list[str], program: str) -> None:
         (killed, True, ""),
     ):
         console.print(f"{'resuming' if resume else 'running'} {folder}" + f", killed at {kill!r}" * bool(kill))
-        _train([options.config, *settings, f"run.dir={folder}", *["--resume"] * resume], folder, kill)
+        _train([config.run.job, options.config, *settings, f"run.dir={folder}", *["--resume"] * resume], folder, kill)
     found = compare(config, whole, killed)
     table = Table()
     table.add_column(f"{3 * options.steps} steps, killed twice")
@@ -81,12 +83,12 @@ def main(arguments: list[str], program: str) -> None:
 
 
 def _train(arguments: list[str], folder: Path, kill: str) -> None:
-    """Run `megarl train`, killed at `kill` if that is set. Raises UserError if it ends otherwise."""
+    """Run `megarl ARGUMENTS`, killed at `kill` if that is set. Raises UserError if it ends otherwise."""
     folder.mkdir(parents=True, exist_ok=True)
     log = folder.with_suffix(".log")
     variables = os.environ | python_path() | {VARIABLE: kill}
     with log.open("a") as file:
-        command = python_command("megarl.cli", "train", *arguments)
+        command = python_command("megarl.cli", *arguments)
         status = subprocess.run(command, env=variables, stdout=file, stderr=subprocess.STDOUT).returncode
     if kill and status and not (folder / "checkpoints/LATEST").exists():
         raise UserError(f"the run ended before its first checkpoint, with nothing to resume from ({log})")
@@ -101,6 +103,8 @@ def compare(config: Config, whole: Path, other: Path) -> dict[str, str | None]:
     With staleness, episodes or a queue, samples depend on timing, and on GPUs on rounding. Then only the prompts of
     each step are compared, and whether the resumed run learns from the samples that it had before it was killed.
     """
+    if config.is_offline:
+        return _compare_offline(whole, other)
     exact = config.is_reproducible and not usable_gpus()
     found = {}
     results_choose_prompts = config.recipe.backfill != "none" or config.recipe.retire_at or config.run.callbacks
@@ -115,6 +119,17 @@ def compare(config: Config, whole: Path, other: Path) -> dict[str, str | None]:
         now = _samples(other)
         found["replayed samples"] = _first(before, {name: now.get(name) for name in before})
     return found
+
+
+def _compare_offline(whole: Path, other: Path) -> dict[str, str | None]:
+    """sft and dpo have no samples. On GPUs their results depend on rounding, so only the steps' rates are compared."""
+    if usable_gpus():
+        rates = ({name: rate for name, rate in _metrics(run).items() if "optim/lr" in name} for run in (whole, other))
+        return {"steps and learning rates": _first(*rates)}
+    return {
+        "metrics": _first(_metrics(whole), _metrics(other)),
+        "weights and optimizer": _first(_digests(whole), _digests(other)),
+    }
 
 
 def _first(one: dict[Any, Any], other: dict[Any, Any]) -> str | None:

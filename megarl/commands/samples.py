@@ -99,7 +99,7 @@ def _check_not_held_out(evaluation: Path) -> None:
         return {one.name for task in recorded_config(folder).of_tasks.values() for one in task.data.eval_sets}
 
     for run in (parent.parent for parent in evaluation.resolve().parents if parent.name in ("evaluations", "regraded")):
-        if held_by(run) in ("train", "sft") and (shared := sets_of(run) & sets_of(evaluation)):
+        if held_by(run) in ("train", "sft", "dpo") and (shared := sets_of(run) & sets_of(evaluation)):
             raise UserError(f"{min(shared)} is a held-out set of the run {run}; to train on it anyway, add --kind eval")
 
 

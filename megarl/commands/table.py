@@ -12,6 +12,8 @@ from megarl.commands import convert
 from megarl.commands.loading import announce, load_libraries
 from megarl.commands.selection import add_selection
 from megarl.config import Config, load_config
+from megarl.config.jobs import JOBS
+from megarl.config.load import load_job
 from megarl.config.shipped import CONFIGS, built_in_name, copy_config
 from megarl.models.storage.hub import is_hub_id
 from megarl.planner.gpus import GPUS
@@ -36,7 +38,10 @@ class Command:
 
 
 def _config(options: argparse.Namespace) -> Config:
-    config = load_config(options.config, options.overrides)
+    if options.command in JOBS:
+        config = load_job(options.command, options.config, options.overrides)
+    else:
+        config = load_config(options.config, options.overrides)
     options.folder = Path(config.run.dir)  # the folder that the command writes to
     raise_file_limit()
     return config
@@ -64,8 +69,8 @@ def _check_early(options: argparse.Namespace, config: Config) -> bool:
         return False
     from megarl.run.early_checks import check_early
 
-    needs_new_folder = options.command in ("train", "sft") and not options.resume
-    return check_early(config, "train" if options.command == "rehearse" else options.command, needs_new_folder)
+    needs_new_folder = options.command in JOBS and not options.resume
+    return check_early(config, config.run.job if options.command == "rehearse" else options.command, needs_new_folder)
 
 
 def _replay(options: argparse.Namespace) -> None:
@@ -141,14 +146,14 @@ def _init(options: argparse.Namespace) -> None:
         from megarl.commands.init import write_translation
 
         overrides = [word for word in (options.name, options.data, *options.overrides) if word is not None]
-        print(write_translation(options.source, overrides, options.out or Path("mine.yaml")))
+        print(write_translation(options.source, overrides, options.out or Path("mine.yaml"), options.job))
         return
     if options.name is None or options.overrides:
         raise UserError("expected megarl init NAME, megarl init MODEL DATA, or megarl init --from FILE [key=value ...]")
     if options.data is None:
-        if options.out or options.subset or options.gpus is not None:
+        if options.out or options.subset or options.job or options.gpus is not None:
             raise UserError(
-                "--out, --subset and --gpus are for megarl init MODEL DATA; they don't apply to built-in configs"
+                "--job, --out, --subset and --gpus are for megarl init MODEL DATA; they don't apply to built-in configs"
             )
         if path(options.name).is_dir():
             raise UserError(f"megarl init {shlex.quote(options.name)} DATA: the problems to train it on are missing")
@@ -159,7 +164,8 @@ def _init(options: argparse.Namespace) -> None:
     load_libraries("init", "reading the model and the data")
     from megarl.commands.init import write_config
 
-    print(write_config(options.name, options.data, options.out or Path("mine.yaml"), options.gpus, options.subset))
+    out = options.out or Path("mine.yaml")
+    print(write_config(options.name, options.data, out, options.gpus, options.subset, options.job))
 
 
 def _recipes(options: argparse.Namespace) -> None:
@@ -286,6 +292,7 @@ def _init_arguments(parser: Parser) -> None:
         help="translate verl's config or launch script, or TRL's YAML",
     )
     parser.add_argument("--out", type=path, metavar="FILE", help="output file, with DATA or --from; default: mine.yaml")
+    parser.add_argument("--job", choices=JOBS, help="the command to write the config for; default: as the input shows")
     parser.add_argument("--subset", metavar="NAME", help="configuration name of a hub data set")
     parser.add_argument("--gpus", type=int, metavar="N", help="number of GPUs; default: this machine's")
 
@@ -304,6 +311,14 @@ COMMANDS = {
         _on_ranks,
         _training_arguments,
         ("megarl sft mine.yaml data.train=solved.jsonl data.answer_key=solution",),
+        on_ranks=True,
+        is_run=True,
+    ),
+    "dpo": Command(
+        "direct preference optimization on the chosen and rejected responses of data.train",
+        _on_ranks,
+        _training_arguments,
+        ("megarl dpo mine.yaml data.train=pairs.jsonl dpo.beta=0.1",),
         on_ranks=True,
         is_run=True,
     ),
@@ -348,7 +363,7 @@ COMMANDS = {
         is_run=True,
     ),
     "doctor": Command(
-        "check this machine's hardware and packages; with a config, also run the checks of train",
+        "check this machine's hardware and packages; with a config, also run the checks of its job",
         _doctor,
         _doctor_arguments,
         ("megarl doctor", "megarl doctor my.yaml learner.world_size=8"),
@@ -372,6 +387,7 @@ COMMANDS = {
         (
             "megarl init quickstart",
             "megarl init models/qwen3-4b problems.jsonl --out mine.yaml",
+            "megarl init models/qwen3-4b chats.jsonl --out sft.yaml",
             "megarl init --from run_grpo.sh data.train_files=train.parquet",
         ),
     ),

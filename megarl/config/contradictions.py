@@ -14,6 +14,21 @@ from megarl.runtime.messages.terminal import accept_override
 
 
 def contradictions(config: Sections) -> Iterator[str]:
+    yield from _of_offline_job(config) if config.is_offline else _of_rl(config)
+    if config.learner.share_prompts is True and not config.learner.packing:
+        yield "learner.share_prompts=true needs sequence packing, but learner.packing=false; use true"
+
+
+def _of_offline_job(config: Sections) -> Iterator[str]:
+    """Yield those of its data, and of an evaluation of its model. Neither recipe nor rollout limits constrain it."""
+    for name, task in config.of_tasks.items():
+        lines = [*_of_task(task), *_episodes(task, is_trained=False), *score_contradictions(task, False)]
+        yield from (about(name, line) for line in lines)
+    yield from _images(config)
+    yield from _engines(config)
+
+
+def _of_rl(config: Sections) -> Iterator[str]:
     recipe, n = config.recipe, config.schedule.samples_per_prompt
     if config.max_group_size == 1 and recipe.compares_within_group:
         fields = ", ".join(recipe.group_fields)
@@ -68,8 +83,6 @@ def contradictions(config: Sections) -> Iterator[str]:
             f"model.reference={config.model.reference}, but recipe {recipe.name} has no KL to it; use "
             f"{_ways_to_a_kl(recipe)}"
         )
-    if config.learner.share_prompts is True and not config.learner.packing:
-        yield "learner.share_prompts=true needs sequence packing, but learner.packing=false; use true"
     if config.critic.head_start_steps and not recipe.needs_critic:
         yield (
             f"critic.head_start_steps={config.critic.head_start_steps}, but recipe {recipe.name} has no critic; "
@@ -194,7 +207,7 @@ def _teacher_prompt(config: Sections) -> Iterator[str]:
 
 def length_contradictions(config: Sections) -> Iterator[str]:
     """Yield those with run.steps, which run.epochs leaves open until the data is read."""
-    if config.critic.head_start_steps >= config.run.steps:
+    if config.critic.head_start_steps >= config.run.steps and not config.is_offline:
         yield (
             f"critic.head_start_steps={config.critic.head_start_steps} leaves no policy updates in run.steps="
             f"{config.run.steps}; use at most {config.run.steps - 1}"

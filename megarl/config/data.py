@@ -40,7 +40,7 @@ class DataConfig(Section):
     eval_limit: int | None = Field(None, ge=1, description="use the first N problems of each set")
     validation: str | None = Field(
         None,
-        description="sft: held-out demonstrations for the validation loss, read like train with eval_split and "
+        description="sft, dpo: held-out rows for the validation metrics, read like train with eval_split and "
         "eval_limit; null: none",
     )
     subset: str | None = Field(None, description="configuration name of a hub data set, e.g. main")
@@ -50,8 +50,13 @@ class DataConfig(Section):
         description="column of the ground truth (sft: of the response); a.b is b in column a; null: none, if your "
         "own reward, format or an environment judges without one",
     )
+    text_key: TrainingOnly[str | None] = Field(
+        None, description="sft: column of texts to train whole; null: `text`, in rows that have no other layout"
+    )
+    chosen_key: TrainingOnly[str] = Field("chosen", description="dpo: column of the preferred response")
+    rejected_key: TrainingOnly[str] = Field("rejected", description="dpo: column of the other response")
     answer_pattern: str | None = Field(
-        None, description="regular expression whose group 1 extracts the answer from its column"
+        None, description="regular expression whose group 1 extracts the answer from its column; not for sft"
     )
     auto_format: bool = Field(
         True,
@@ -96,10 +101,21 @@ class DataConfig(Section):
     assistant_turns: Literal["last", "all"] = Field(
         "all", description="sft: which assistant messages of a conversation are trained on, unless a loss flag is 0"
     )
+    conversations_as_problems: TrainingOnly[bool] = Field(
+        False,
+        description="sft, dpo: apply prompt_template, system_prompt, max_prompt_tokens and "
+        "rollout.max_response_tokens to whole conversations too",
+    )
+    max_sequence_tokens: TrainingOnly[int | None] = Field(
+        None,
+        ge=4,
+        description="sft, dpo: longer rows are dropped, and longer texts are cut into pieces; null: what fits the "
+        "model and learner.micro_batch_tokens",
+    )
     sft_limits: TrainingOnly[list[Literal["prompt", "response"]] | None] = Field(
         None,
-        description="sft: which of max_prompt_tokens and rollout.max_response_tokens drop rows although they have "
-        "their default values; null: those that the config sets",
+        description="sft, dpo: which of max_prompt_tokens and rollout.max_response_tokens drop solutions although they "
+        "have their default values; null: those that the config sets",
     )
     max_prompt_tokens: int = Field(1024, ge=1, description="longer training prompts are dropped and counted")
     images: bool = Field(False, description="rows and tools may have images; loads the model's vision encoder, frozen")
@@ -123,6 +139,14 @@ class DataConfig(Section):
         if isinstance(self.train, list):
             return {" + ".join(self.train): 1.0}
         return self.train if isinstance(self.train, dict) else {self.train: 1.0}
+
+    @property
+    def has_templates(self) -> bool:
+        return self.prompt_template != "{problem}" or bool(self.system_prompt)
+
+    def without_templates(self) -> DataConfig:
+        """Return the section for the rows that are trained as they are written."""
+        return self.model_copy(update={"prompt_template": "{problem}", "system_prompt": None})
 
     @property
     def eval_sets(self) -> list[EvalSet]:

@@ -49,6 +49,8 @@ ELSEWHERE = {
     "max_completion_length": "rollout.max_response_tokens",
     "max_response_length": "rollout.max_response_tokens",
     "max_prompt_length": "data.max_prompt_tokens",
+    "max_length": "data.max_sequence_tokens",
+    "dataset_text_field": "data.text_key",
     "beta": "recipe.kl_coef",
     "kl_loss_coef": "recipe.kl_coef",
     "epsilon": "recipe.clip_low and clip_high",
@@ -86,7 +88,7 @@ ELSEWHERE = {
     "lora_rank": "learner.lora.rank",
     "lora_r": "learner.lora.rank",
 }
-SECTIONS = ("run", "model", "data", "recipe", "schedule", "optim", "learner", "rollout", "reward", "eval")
+SECTIONS = ("run", "model", "data", "recipe", "schedule", "optim", "learner", "rollout", "reward", "eval", "dpo")
 # The sections in which a key of ELSEWHERE has its usual meaning. In others, such as critic, it is that part's own.
 _OF_THE_RUN = ("", "run", "model", "data", "recipe", "schedule", "optim", "learner", "rollout", "reward")
 SYNONYMS = {  # a name in other libraries -> the keys that it may mean, in the sections that have them

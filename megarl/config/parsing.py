@@ -6,6 +6,7 @@ from typing import Any
 from megarl.config import yaml12
 from megarl.config.combined import DEFAULT_RECIPE
 from megarl.config.hardware_defaults import counts_engines, engine_count, with_default_precision
+from megarl.config.jobs import OFFLINE_JOBS
 from megarl.config.mistakes import validated
 from megarl.config.overrides import NAME_HASH
 from megarl.config.provenance import ENGINES, PROVENANCE, provenance_in
@@ -52,7 +53,10 @@ def parse_quietly(values: dict[str, Any]) -> tuple[Config, list[str]]:
         raise
     values["recipe"] = recipe
     if published:
-        for section, keys in published_values(published, recipe).items():
+        preset = published_values(published, recipe)
+        if job_in(values) in OFFLINE_JOBS:
+            del preset["optim"]["lr"]  # the paper's is for RL
+        for section, keys in preset.items():
             if isinstance(own := values.get(section, {}), dict):
                 values[section] = {**keys, **own}
     values = with_default_precision(values)
@@ -64,6 +68,12 @@ def parse_quietly(values: dict[str, Any]) -> tuple[Config, list[str]]:
     config = validated(Config, values)
     config._provenance = provenance
     return config, warnings
+
+
+def job_in(values: dict[str, Any]) -> object:
+    """Return the run.job that plain values state, or None."""
+    run = values.get("run")
+    return run.get("job") if isinstance(run, dict) else None
 
 
 def dump_config(config: Config) -> str:

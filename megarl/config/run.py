@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, JsonValue, field_validator, model_validator
 
+from megarl.config.jobs import JobName
 from megarl.config.section import Controlled, OneTime, PathText, Runtime, Section, TrainingOnly
 from megarl.plugins.loader import FUNCTION
 from megarl.runtime.messages.harmful import Harmful
@@ -19,6 +20,9 @@ class RunConfig(Section):
 
     dir: Runtime[PathText] = Field(
         "runs/default", description="run folder: checkpoints, metrics, samples, logs, config"
+    )
+    job: TrainingOnly[JobName] = Field(
+        "train", description="the command that doctor, plan and rehearse take the config for; sft and dpo set it"
     )
     mirror: Runtime[str | None] = Field(
         None, description="URL, such as s3://BUCKET/NAME, that gets a copy of the run, and that --resume continues from"

@@ -23,7 +23,7 @@ import numpy as np
 from megarl.data.chat.conversations import Turn
 from megarl.models.storage.restricted_pickle import restricted_loads
 from megarl.runtime.files import writing
-from megarl.types import Image, Prompt
+from megarl.types import Form, Image, Prompt
 
 BLOCK = 1024  # rows written at a time, and read at a time when iterating over all
 BLOCK_BYTES = 1 << 25  # a block ends earlier if its rows take this much
@@ -67,6 +67,8 @@ class Problem:
     template_kwargs: dict[str, Any] = field(default_factory=dict)  # the column `chat_template_kwargs`
     row_id: str = ""  # the row's own id, or else its place in its file
     prefill: str = ""  # the start of the assistant's turn, with which the prompt ends
+    form: Form = "problem"
+    rejected: tuple[Turn, ...] = ()  # dpo: the messages of the other response; `reply` or `answer` is the chosen one
 
     def replaced(self, **changes: Any) -> Problem:
         """Return what dataclasses.replace would, but faster: loading does this for every row."""
@@ -262,6 +264,8 @@ class Digest:
             self._further["messages"].update(_CANONICAL([self._count, problem.template_kwargs]).encode())
         if problem.prefill:
             self._further["messages"].update(_CANONICAL([self._count, problem.prefill]).encode())
+        if problem.rejected:
+            self._further["rejected"].update(_CANONICAL(problem.rejected).encode())
         if problem.fields:
             self._further["template"].update(_CANONICAL(problem.fields).encode())
         if problem.images:

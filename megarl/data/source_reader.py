@@ -20,11 +20,17 @@ from megarl.data.placeholders import LETTERED, check_literal_columns, fields_of,
 from megarl.data.problems import Problem, Unusable
 from megarl.data.readers.limits import SkippedRow
 from megarl.data.row_settings import KWARGS, with_row_settings
-from megarl.data.sft.sft_layouts import layouts_for, sft_problem
+from megarl.data.sft.pair_layouts import pair_columns, pair_problem
+from megarl.data.sft.sft_layouts import sft_columns, sft_problem
 from megarl.data.sources import Rows
 from megarl.runtime.messages.harmful import Harmful
-from megarl.runtime.messages.terminal import harmful, shortened
+from megarl.runtime.messages.terminal import harmful, note, shortened
 from megarl.types import Image, UserError
+
+_AS_WRITTEN = (
+    "conversations are trained as they are written, without the config's instruction and system message; to add those, "
+    "set data.conversations_as_problems=true"
+)
 
 
 @dataclass(frozen=True)
@@ -35,8 +41,9 @@ class RowSettings:
     whole_rows: bool = True  # without them, Problem.row stays empty
     environment: EnvironmentConfig | None = None
     reward: RewardConfig | None = None  # None: it isn't known, and rows are checked as for math
-    is_sft: bool = False
+    is_sft: bool = False  # the rows hold written responses, as for sft and dpo
     used_columns: frozenset[str] = frozenset()  # the folded names of those that something else than the policy reads
+    has_pairs: bool = False  # a chosen and a rejected one
 
     @property
     def has_episodes(self) -> bool:
@@ -85,12 +92,13 @@ class SourceReader:
         self._pictures = RowImages(data) if data.images else None
         self._media = UnseenMedia(data, settings.has_episodes, used)
         self._has_parsed_numbers = False
+        self._has_whole_rows = False
 
     def problems(self, limit: int | None) -> Iterator[Problem]:
         """Yield the first `limit` problems. Raises UserError for a row that can't be read, or for too many unusable."""
         count = 0
         for problem in self._usable_problems():
-            if not count:
+            if not count and problem.form == "problem":
                 check_literal_columns(self._settings.data, problem.row, problem.answer_key)
             yield problem if self._settings.whole_rows else problem.replaced(row={})
             count += 1
@@ -122,6 +130,7 @@ class SourceReader:
         problem, used = self._read(self._known.layout_of(row) if self._known else self._layout, where, row)
         self._check_prompt(where, problem, images)
         self._note_parsed_number(problem)
+        self._has_whole_rows |= problem.form == "conversation"
         problem = with_images_in_call_order(self._with_columns(where, row, problem, images))
         if not self._known:
             self._answerable.check_cells(where, problem, is_table=isinstance(row, TextRow))
@@ -133,6 +142,8 @@ class SourceReader:
 
     def _read(self, layout: Layout, where: str, row: Row) -> tuple[Problem, set[str]]:
         """Return a row's problem as it is written, and the columns that it is made of."""
+        if self._settings.has_pairs:
+            return pair_problem(self._settings.data, where, row)
         if self._settings.is_sft:
             return sft_problem(self._settings.data, layout, where, row)
         return with_row_settings(self._settings.data, layout, row, layout.problem_of(where, row))
@@ -143,6 +154,8 @@ class SourceReader:
             _check_variables(data, problem)
         if data.chat_template is False:
             check_turns(where, problem.turns)
+        if images and problem.form == "text":
+            raise UnusableRow(f"{where} has images, but a text has no place for them; write the row as messages")
         if images:
             check_places(where, problem)
 
@@ -154,9 +167,10 @@ class SourceReader:
     def _with_columns(self, where: str, row: Row, problem: Problem, images: tuple[Image, ...]) -> Problem:
         """Return the problem with its images, and with the columns that data.columns and the templates name."""
         names = self._settings.data.columns
-        if not self._is_training:
+        is_whole = problem.form != "problem"
+        if is_whole or not self._is_training:
             names = [name for name in names if has(row, name)]
-        is_templated = self._settings.is_sft and row.get("templated") is True
+        is_templated = is_whole or self._settings.is_sft and row.get("templated") is True
         if not (names or self._templated or images or is_templated):
             return problem
         fields = {TEMPLATED: ""} if is_templated else fields_of(self._templated, where, problem.row)
@@ -187,6 +201,8 @@ class SourceReader:
         unusable.report(self._dropped[self._earlier_dropped :], count, self._label, self._answerable.fix, is_whole)
         if not count:
             raise UserError(f"{self._label} has no rows")
+        if self._has_whole_rows and self._settings.data.has_templates:
+            note(f"{self._label}: {_AS_WRITTEN}", "data.prompt_template")
         self._media.report()
         self._answerable.report()
 
@@ -205,9 +221,11 @@ class SourceReader:
     def _expected_columns(self) -> set[str]:
         if self._known:
             return self._known.columns
-        layouts = layouts_for(self._layout) if self._settings.is_sft else [self._layout]
+        data = self._settings.data
         placed = [name.removesuffix(LETTERED) for name in self._templated] if self._layout.template else []
-        return {*placed, *(column for layout in layouts for column in layout.columns)}
+        if self._settings.has_pairs:
+            return {*placed, *pair_columns(data)}
+        return {*placed, *(sft_columns(data, self._layout) if self._settings.is_sft else self._layout.columns)}
 
     def _scan(self) -> Iterator[Problem]:
         """Read the source's usable problems from its start, while its reading stays where it is."""

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from megarl.config import Config
 from megarl.config.evaluation_sets import GYM, set_name
+from megarl.config.jobs import OFFLINE_JOBS
 from megarl.config.tasks import naming
 from megarl.data.checks.held_out import HeldOutProblems, evaluation_questions
 from megarl.data.column_uses import columns_with_a_use
@@ -26,10 +27,10 @@ def load_tasks(config: Config, command: str, begun: Origins | None = None) -> Lo
     problems = _load(config, command, begun)
     if command == "eval" or "eval" not in problems and not config.data.eval:
         return problems
-    held_out, has_answers = HeldOutProblems(), command != "sft"
+    held_out, has_answers = HeldOutProblems(), command not in OFFLINE_JOBS
     if "eval" in problems:
         held_out.add(config, problems["eval"], has_answers)
-    if command == "sft" and config.data.eval:  # on which its model will be evaluated
+    if command in OFFLINE_JOBS and config.data.eval:  # on which its model will be evaluated
         try:
             held_out.add(config, evaluation_questions(config.data, begun), has_answers)
         except UserError as error:
@@ -69,8 +70,8 @@ def _load(config: Config, command: str, begun: Origins | None) -> LoadedData:
             reward=config.reward,
             used_columns=columns_with_a_use(config),
         )
-    if command == "sft":
-        raise UserError("tasks are for megarl train and eval; for sft, mix the sources in data.train")
+    if command in OFFLINE_JOBS:
+        raise UserError(f"tasks are for megarl train and eval; for {command}, mix the sources in data.train")
     splits: dict[Split, Problems] = {}
     origins: dict[str, str] = {}
     revisions = defaultdict[Split, dict[str, str]](dict)

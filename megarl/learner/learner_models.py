@@ -108,7 +108,7 @@ class LearnerModels:
                 sum_tied_gradients(model)
 
         learner = self.kernels.learner.without_recompute() if is_frozen else self.kernels.learner
-        hf_config = for_length(hf_config, self.config.max_sequence_tokens)
+        hf_config = for_length(hf_config, self.config.rope_tokens)
         megatron_config = transformer_config(hf_config, learner, self.config.model.precision)
         megatron_config.perform_initialization = False  # every weight is loaded
         megatron_config.finalize_model_grads_func = reduce_gradients
@@ -185,6 +185,14 @@ class LearnerModels:
         if self.reference is not None and self.config.schedule.reference_every:
             models["reference"] = self.reference
         return models
+
+    def free_reference(self) -> None:
+        """Give the reference model's memory back, once all that it has to score is scored."""
+        self.reference = None
+        self.offload = LearnerOffload(self.config.learner.offload, self.policy, self.critic, None)
+        if self.vision_encoders:
+            self.vision_encoders = self.vision_encoders[0], self.vision_encoders[0]
+        gc.collect()
 
     def update_reference(self) -> None:
         """Copy the current policy's weights into the reference model."""

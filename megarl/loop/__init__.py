@@ -1,1 +1,1 @@
-"""What the training loops of `train` and `sft` share."""
+"""What the training loops of `train`, `sft` and `dpo` share."""

@@ -1,4 +1,4 @@
-"""The start of a rank that a program has begun by calling `train` or `sft`, without the command line."""
+"""The start of a rank that a program has begun by calling `train`, `sft` or `dpo`, without the command line."""
 
 import os
 from collections.abc import Callable
@@ -19,6 +19,7 @@ Loop = Callable[[Config, CheckedRun | None, bool], None]
 
 def run_as_rank(loop: Loop, config: Config, command: str, resume: bool, problems: LoadedData | None) -> None:
     """Find the models; on rank 0 check the run and hold its folder, as the command line does; and run the loop."""
+    config = config.for_job(command)
     guard(Path(config.run.dir))
     fetch_run(config, resume)
     config = with_models(config, resume)

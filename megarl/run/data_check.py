@@ -17,11 +17,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from megarl.config import Config
+from megarl.config.jobs import OFFLINE_JOBS
 from megarl.data.checked import CheckedData
 from megarl.data.loading import LoadedData
 from megarl.data.origins import Origins, commits_in, origins_in, source_key
 from megarl.data.problems import STORABLE, Problems
 from megarl.data.readers.folders import files_of, is_file_name
+from megarl.data.sft.limits import ROW_LIMITS
 from megarl.data.sources import Rows
 from megarl.models.storage.restricted_pickle import RefusedPickle, restricted_loads
 from megarl.run.fingerprints import MODEL_FILES
@@ -183,7 +185,7 @@ def _key(config: Config, command: str) -> str:
         "command": command,
         "config": config.model_dump(exclude={"run", "optim", "learner"}),
         "run": config.run.model_dump(include={"accept", "init_from"}),
-        "sequence limit": config.learner.micro_batch_tokens if command == "sft" else None,
+        "sequence limit": config.learner.model_dump(include=ROW_LIMITS) if command in OFFLINE_JOBS else None,
         "tokenizer": {str(file): sha256(file) for file in of_model},
         "code": [sha256(file) for file in sorted(package.rglob("*.py"))],
         "versions": [sys.version, package_versions(_LIBRARIES)],

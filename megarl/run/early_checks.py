@@ -6,6 +6,7 @@ from pathlib import Path
 from megarl.config import Config
 from megarl.config.contradictions import biased_ratios
 from megarl.config.evaluation_sets import GYM, VERIFIERS
+from megarl.config.jobs import OFFLINE_JOBS
 from megarl.config.scores import deciding_fix, penalty_decides, raw_threshold, without_deciding_term
 from megarl.config.tasks import naming, unused_keys
 from megarl.data.loading import check_sft_settings
@@ -22,7 +23,10 @@ from megarl.runtime.messages.secrets import check_variables, secrets_in
 from megarl.runtime.messages.terminal import collecting, harmful, note, obeys_accept, printable, warn
 from megarl.types import UserError
 
-_UNUSED = {"eval": ("run.", "recipe.", "teacher.", "learner.", "data.train"), "sft": ("recipe.", "teacher.")}  # keys
+_UNUSED = {  # keys, by command
+    "eval": ("run.", "recipe.", "teacher.", "learner.", "data.train"),
+    **dict.fromkeys(OFFLINE_JOBS, ("recipe.", "teacher.")),
+}
 
 
 @obeys_accept
@@ -51,8 +55,8 @@ def check_settings(checks: Checklist, config: Config, command: str) -> None:
     with checks.check():
         check_unused_settings(config)
     with checks.check():
-        if command == "sft":
-            check_sft_settings(config.data)
+        if command in OFFLINE_JOBS:
+            check_sft_settings(config.data, command)
         else:
             check_correctness(config)
     if command == "train" and (bias := biased_ratios(config)):
@@ -111,6 +115,6 @@ def _sources(config: Config, command: str, is_trained: bool) -> list[tuple[str, 
     data = config.data
     train = data.train if isinstance(data.train, list) else [*data.train_shares]
     sources = [("data.train", source) for source in train if is_trained and command != "eval"]
-    if command == "sft":
+    if command in OFFLINE_JOBS:
         return [*sources, ("data.validation", data.validation)] if data.validation else sources
     return sources + [(f"data.eval.{of.name}" if of.is_named else "data.eval", of.source) for of in data.eval_sets]

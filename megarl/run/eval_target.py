@@ -3,6 +3,7 @@
 import re
 from pathlib import Path
 
+from megarl.config.jobs import JOBS
 from megarl.config.shipped import CONFIGS
 from megarl.models.storage.find_checkpoint import padded
 from megarl.models.storage.find_model import find_model
@@ -21,16 +22,16 @@ def evaluation_of(config: str, overrides: list[str]) -> tuple[str, list[str]]:
     """
     path = padded(Path(config).expanduser())
     of_run = _IN_A_RUN.fullmatch(path.as_posix())
-    if of_run and held_by(owner := Path(of_run[1] or ".")) in ("train", "sft") and config_file(owner).is_file():
+    if of_run and held_by(owner := Path(of_run[1] or ".")) in JOBS and config_file(owner).is_file():
         return evaluation_of(str(owner), [f"model.path={find_model(str(path))}", *overrides])
     is_folder = path.is_dir() and config not in CONFIGS
     run = path if is_folder else recorded_in(path)
     held = held_by(run) if run else None
     if is_folder and held == "eval":
         return str(config_file(path)), overrides
-    if is_folder and held not in ("train", "sft"):
+    if is_folder and held not in JOBS:
         raise UserError(f"{config} holds no run; name a run's folder or a config, which takes a model in model.path")
-    if run is None or held not in ("train", "sft"):
+    if run is None or held not in JOBS:
         return config, overrides
     given = dict(override.partition("=")[::2] for override in overrides)
     model = padded(Path(given["model.path"])) if "model.path" in given else find_model(str(run))

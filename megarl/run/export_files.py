@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from megarl.config import Config
+from megarl.config.jobs import OFFLINE_JOBS
 from megarl.config.rollout import used_temperature
 from megarl.data.chat.templates import CLOCK
 from megarl.data.chat.tokenizer import policy_tokenizer
@@ -72,7 +73,7 @@ def _generation(config: Config, command: str, tokenizer: Any) -> dict[str, Any]:
     new = {key: value for key, value in old.items() if key in (*NEUTRAL, *SAMPLING, "eos_token_id")}
     if further := sorted(ends - {*stop_tokens(old)}):
         new["eos_token_id"] = [*stop_tokens(old), *further]
-    if command != "sft":
+    if command not in OFFLINE_JOBS:
         new |= zip(SAMPLING, (True, used_temperature(rollout.temperature), rollout.top_p, rollout.top_k), strict=True)
     return new
 

@@ -4,6 +4,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from megarl.config import Config
+from megarl.config.jobs import JOBS
 from megarl.config.model import ModelConfig
 from megarl.data.chat.image_processor import image_processor
 from megarl.data.chat.tokenizer import refuse_unconverted
@@ -39,7 +40,7 @@ def _with_trained_tokens(config: Config) -> Config:
     folder = Path(config.run.dir)
     if config.lora_tokens is not None:
         return config
-    has_begun = held_by(folder) in ("train", "sft")
+    has_begun = held_by(folder) in JOBS
     if not has_begun and not config.run.init_from:
         return config
     with suppress(UserError):  # the checks of the run's folder and of its origin report that

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from megarl.config import Config
+from megarl.config.jobs import OFFLINE_JOBS
 from megarl.data.chat.chat_models import is_instruct, needs_template, turn_markers
 from megarl.data.chat.tokenizer import policy_tokenizer
 from megarl.data.checks.shown import shown_text
@@ -25,7 +26,7 @@ SAMPLED_ROWS = 32  # of each source, in which the template's markers are sought
 def with_prompt_settings(config: Config, problems: Splits, command: str = "train") -> Config:
     """Return the config with data.chat_template and eval.max_prompt_tokens resolved. Raises UserError."""
     config = with_chat_template(with_recorded_settings(config), problems)
-    if config.eval.max_prompt_tokens is not None or "eval" not in problems or command == "sft":
+    if config.eval.max_prompt_tokens is not None or "eval" not in problems or command in OFFLINE_JOBS:
         return config
     return config.with_prompt_settings(None, _longest(config, problems))
 

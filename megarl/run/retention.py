@@ -11,6 +11,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from megarl.config import Config, RewardConfig
+from megarl.config.jobs import OFFLINE_JOBS
 from megarl.config.run import AUTO, RunConfig
 from megarl.plugins.loader import is_sum, terms
 from megarl.run.best_checkpoint import possibly_best
@@ -72,15 +73,16 @@ def most_checkpoints(run: RunConfig) -> int:
 
 def check_metric(config: Config, command: str, sets: Collection[str]) -> None:
     """Raise UserError unless the run will record run.keep_best. `sets`: the names of its evaluation sets."""
-    if command == "sft":
-        known = ["validation/loss"] if config.data.validation else []
+    if command in OFFLINE_JOBS:
+        of_job = ["validation/loss", "validation/accuracy"] if command == "dpo" else ["validation/loss"]
+        known = of_job if config.data.validation else []
     else:
         tasks = config.of_tasks
         rewards = {name: tasks[name.partition("/")[0] if config.tasks else ""].reward for name in sets}
         groups = {"eval": [*rewards.values()]} | {f"eval/{name}": [rewards[name]] for name in sets if len(sets) > 1}
         known = [f"{group}/{name}" for group, own in groups.items() for name in _measures(config, own)]
     if config.run.keep_best not in (None, AUTO, *known):
-        fix = f"use {', '.join(known)}" if known else f"set data.{'validation' if command == 'sft' else 'eval'}"
+        fix = f"use {', '.join(known)}" if known else f"set data.{'validation' if command in OFFLINE_JOBS else 'eval'}"
         raise UserError(f"run.keep_best={config.run.keep_best} is not an evaluation metric of this run; {fix}")
 
 

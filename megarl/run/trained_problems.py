@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from megarl.config import Config
+from megarl.config.jobs import JOBS, OFFLINE_JOBS
 from megarl.data.checks.held_out import HeldOutProblems
 from megarl.data.checks.unusable import FILE as UNUSABLE
 from megarl.data.problems import Copy, Problems
@@ -50,7 +51,7 @@ def _run_of(model: Path) -> Path | None:
     path = model.resolve()
     for folder in path.parents[:_DEEPEST]:
         is_output = path.relative_to(folder).parts[0] in ("hf", "adapter", "checkpoints", "exports")
-        if is_output and held_by(folder) in ("train", "sft"):
+        if is_output and held_by(folder) in JOBS:
             return folder
     return None
 
@@ -61,7 +62,7 @@ def _copies_in(folder: Path, config: Config, problems: Problems) -> list[Copy]:
         return []  # it has left them out
     with accepting(Harmful), collecting():  # the run has reported on its rows
         train = load_tasks(run, command, begun_origins(run.with_settings(run={"dir": str(folder)})))["train"]
-    held_out, has_answers = HeldOutProblems(), command != "sft"
+    held_out, has_answers = HeldOutProblems(), command not in OFFLINE_JOBS
     held_out.add(config, problems, has_answers)
     left_out = _left_out(folder)
     return [copy for copy in held_out.copies_among(run, train, has_answers) if copy.id not in left_out]

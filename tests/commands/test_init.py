@@ -53,7 +53,7 @@ def test_worked_solutions_are_refused_with_a_command_whose_output_is_accepted(ro
     monkeypatch.chdir(tmp_path)
     (tmp_path / "my math.jsonl").write_text(json.dumps(row) + "\n")
     with pytest.raises(UserError, match="holds worked solutions, .* `megarl prepare-data") as refused:
-        write_config(str(qwen2), "my math.jsonl", tmp_path / "mine.yaml")
+        write_config(str(qwen2), "my math.jsonl", tmp_path / "mine.yaml", job="train")
     main(shlex.split(str(refused.value).split("`")[1])[1:])
     write_config(str(qwen2), "prepared.jsonl", tmp_path / "mine.yaml")
     (problem,) = load_problems(load_config("mine.yaml", []).data, "train")

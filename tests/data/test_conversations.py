@@ -16,7 +16,7 @@ from megarl.data.chat.templates import CLOCK, Unwritable
 from megarl.data.checks.prompt_checks import check_prompts
 from megarl.data.loading import load_splits
 from megarl.data.prompts import prompt_texts
-from megarl.data.sft.demonstrations import targets_for
+from megarl.data.sft.targets import targets_for
 from megarl.runtime.messages.terminal import HarmfulFinding
 from megarl.types import UserError
 

@@ -153,12 +153,12 @@ BROKEN_DATA = """
 from megarl import cli
 from megarl.data.sft.demonstrations import Demonstrations
 
-def at_step(self, step, read=Demonstrations.at_step):
+def at_step(self, step, read=Demonstrations.rows_of_step):
     if step == 2:
         raise OSError("the data is broken")
     return read(self, step)
 
-Demonstrations.at_step = at_step
+Demonstrations.rows_of_step = at_step
 cli.main()
 """
 

@@ -320,6 +320,10 @@ def test_runs_write_exactly_the_documented_metrics_but_for_those_of_gpus(run_of)
     elsewhere |= {f"added/{name}" for name in ("groups", "samples", "correct", "skipped")}
     elsewhere |= {"prompts/retired", "prompts/skipped"}  # rollout/test_controller.py checks their values
     elsewhere |= {"eval/maj@K", "eval/SET/maj@K"}  # need the math reward, as in samples/test_own_figures.py
+    # test_dpo.py has these.
+    of_pairs = ("margin", "accuracy", "chosen_reward", "rejected_reward")
+    elsewhere |= {f"{group}/{name}" for group in ("dpo", "validation") for name in of_pairs}
+    elsewhere |= {"validation/likelihood_accuracy", "validation/pairs"}
     # Only with missing verdicts, as in report/test_missing_verdicts.py.
     elsewhere |= {
         f"eval/{of_set}{name}@K/{end}"

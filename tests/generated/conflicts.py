@@ -58,7 +58,7 @@ UNDECIDABLE = {
 
 # Besides contradictions within a config, these refusals have other variants drawn: a pattern -> when it is right.
 OF_VARIANTS = {
-    r"data.answer_pattern=.* sft trains on whole responses": lambda settings: settings.get("+command") == "sft",
+    "a text has no place for them": lambda settings: "data.text_key" in settings,
     "gives an advantage to each token": lambda settings: settings["recipe"] in ("gspo", "gmpo"),
     "would ignore them": lambda settings: settings["recipe.advantage"] != "user_code:of_tokens",
     "recompute=full would lose gradients|take embeddings, keys and values": lambda settings: (

@@ -23,7 +23,7 @@ from generated import inputs, on_gpus, properties
 from generated.cases import PLAIN
 from generated.factors import FACTORS
 from generated.settings import FIRST_STEPS, Contradiction, DeadEnd, Refused, Settings
-from megarl.config import load_config
+from megarl.config.load import load_job
 from megarl.types import UserError
 
 CHECKS = ("refusal", "finishing", "health", "outputs", "epochs", "leftovers", "oracle", "resume")  # in their order
@@ -98,7 +98,8 @@ class Trial:
     def _config(self, settings):
         try:
             with contextlib.redirect_stderr(io.StringIO()):
-                return load_config(inputs.base_config(self.cache), self.arguments(settings))
+                job = settings.get("+command", "train")
+                return load_job(job, inputs.base_config(self.cache), self.arguments(settings))
         except UserError as error:
             raise Contradiction(str(error).splitlines()[0]) from None
 
@@ -216,7 +217,7 @@ class Trial:
     def _failpoint(self, whole, phase):
         """A random rank, and a random one of the times that it reaches this phase; else one of its updates."""
         rng, rows = random.Random(self.case.seed), rows_of(whole.folder / "metrics.jsonl")
-        phase = "validation" if (whole.command, phase) == ("sft", "evaluate") else phase
+        phase = "validation" if whole.command != "train" and phase == "evaluate" else phase
         timed = {"weight_round": "weight_sync", "saving": "checkpoint"}.get(phase, phase)
         times = sum(f"time/{timed}" in row for row in rows)
         times += bool(times) and phase in ("evaluate", "validation")  # before training

@@ -58,6 +58,23 @@ def test_a_checked_and_resumed_run_ends_with_the_bits_of_an_unchecked_one(sft, t
     assert hashes[0] and hashes[0] == hashes[1]
 
 
+def test_dpo_tries_its_micro_batch_checks_its_gradient_and_resumes_to_the_same_bits(emulated, tmp_path):
+    rows = [{"prompt": f"{n}+1=", "chosen": str(n + 1), "rejected": f"{n}~"} for n in range(64)]
+    (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    (tmp_path / "node").mkdir()
+    settings = [*SFT.split(), "schedule.prompts_per_step=32", "schedule.minibatch_prompts=null"]
+    settings += ["learner.micro_batch_tokens=null", "data.max_sequence_tokens=40"]  # a step has up to 2,560 tokens
+    settings += ["learner.overlap_grad_reduce=true", "learner.overlap_param_gather=true", "optim.lr_schedule=constant"]
+    variables = emulated_gpu.node(2, tmp_path / "node")
+    for name, *arguments in [("whole", "run.steps=2"), ("cut", "run.steps=1"), ("cut", "run.steps=2", "--resume")]:
+        done = megarl("dpo", "quickstart", name, *settings, *arguments, folder=tmp_path, variables=variables)
+        assert done.returncode == 0, done.stdout + done.stderr
+        assert "micro_batch_tokens=2560" in done.stdout and "gradient check: " in done.stdout
+    assert "scored 32 pairs" in done.stdout, "those of the added step, before the checkpoint is loaded"
+    exports = [(tmp_path / name / "hf/model.safetensors").read_bytes() for name in ("whole", "cut")]
+    assert exports[0] == exports[1]
+
+
 def test_a_wrong_gradient_ends_the_job_without_a_restart_or_a_checkpoint(sft, tmp_path):
     (tmp_path / "hook.py").write_text(WRONG_BACKWARD)
     done = sft("run", "run.steps=3", MEGARL_TEST_HOOK=str(tmp_path / "hook.py"), MAX_RESTARTS="3")

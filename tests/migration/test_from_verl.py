@@ -167,7 +167,7 @@ def test_values_that_lack_one_variable_get_one_line_whose_advice_works(monkeypat
         ("torchrun -m verl.trainer.sft_trainer data.train_files=a model.path=b optim.lr=1 engine.x=1", "not an RL job"),
         ("base_model: a\nlearning_rate: 1e-5\nsequence_len: 8\nsample_packing: true\nval_set_size: 0", "not an RL job"),
         ("compute_environment: LOCAL_MACHINE\nnum_processes: 8\ndistributed_type: FSDP", "not an RL job"),
-        ("model_name_or_path: a/b\ndataset_name: c\npacking: true", "not an RL job"),
+        ("model_name_or_path: a/b\ndataset_name: c\nmax_length: 8", "not an RL job"),
         ("# Notes\nIt (still) isn't a script.", "not a valid shell script.* give --from"),
         ('{"question": "a"}\n{"question": "b"}', "not valid YAML.* give --from"),
         (f"{GRPO}model_engine=veomni\n{ACTOR}.veomni.param_offload=true", "model_engine=veomni: .* dp, megatron"),

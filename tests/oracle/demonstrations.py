@@ -69,6 +69,10 @@ class Demonstrations:
 
     def _fitting(self, source: str, split: str, limit: int | None) -> list[Drawn]:
         config, rows = self._config, rows_in(source, split)[:limit]
+        if getattr(config.run, "job", "") == "dpo":
+            raise Unreplayable("pairs are not replayed; tests/test_dpo.py compares dpo with transformers")
+        if rows and (text_key := getattr(config.data, "text_key", None)):
+            return [self._of_text(row[text_key]) for row in rows]
         if not rows or any(not isinstance(row.get(config.data.answer_key), str) for row in rows):
             raise Unreplayable(f"{source} is no plain local file whose answers are texts")
         rows = [row for row in rows if row[config.data.prompt_key] != "Total"]  # a spreadsheet's last row is no problem
@@ -78,6 +82,15 @@ class Demonstrations:
         response = inf if response == DEFAULT_LIMIT and "response" not in limits else response
         rows = [row for row in rows if len(self._prompts.encoded(row)) <= prompt]
         return [one for one in map(self._drawn, rows) if _longest_turn(one) <= response]
+
+    def _of_text(self, text: str) -> Drawn:
+        tokenizer = self._prompts.tokenizer
+        whole = [*tokenizer(text)["input_ids"], tokenizer.eos_token_id]
+        if len(whole) > (self._config.data.max_sequence_tokens or inf):
+            raise Unreplayable("a text is cut into pieces")
+        verdict = {"reward": 1.0, "correct": True, "valid": True, "truncated": False}
+        count = len(whole) - 1
+        return Drawn(f"the text {text!r}", 0, whole, whole[1:], [True] * count, [0.0] * count, [], **verdict)
 
     def _drawn(self, row: dict) -> Drawn:
         data, prompts = self._config.data, self._prompts

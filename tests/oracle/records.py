@@ -53,7 +53,7 @@ class Run:
         self.config.recipe.score_centering = values["recipe"].get("score_centering", False)
         self._journal = lru_cache(1)(self._read_journal)
         self.demonstrations = None
-        if json.loads((folder / "inputs.json").read_text()).get("command") == "sft":
+        if json.loads((folder / "inputs.json").read_text()).get("command") in ("sft", "dpo"):
             as_sft(self.config)
             self.demonstrations = Demonstrations(self.config, self._prompts, origin.get("order_from_step", 0))
 

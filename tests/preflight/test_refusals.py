@@ -44,11 +44,11 @@ def test_errors_of_independent_checks_come_with_the_harmful_findings():
 @pytest.mark.processes
 def test_missing_files_and_wrong_settings_are_refused_together_without_torch():
     program = "import sys, megarl.cli\ntry: megarl.cli.main(sys.argv[1:])\nfinally: print('torch' in sys.modules)"
-    arguments = ["sft", "quickstart", "model.path=./none", "data.train=none.jsonl", "data.answer_pattern=(.)"]
+    arguments = ["sft", "quickstart", "model.path=./none", "data.train=[gsm8k, none.jsonl]"]
     done = subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, text=True)
     assert (done.returncode, done.stdout) == (2, "False\n")
     assert [line.split()[2].partition("=")[0] for line in done.stderr.splitlines()] == [
-        "data.answer_pattern",
+        "data.train",
         "model.path",
         "data.train",
     ]

@@ -44,7 +44,7 @@ def passes(tmp_path, monkeypatch):
     for module, name in (
         (data_checks, "load_tasks"),
         (prompts, "select_fitting"),
-        (demonstrations, "select_fitting"),
+        (demonstrations.DemonstrationEncoder, "fits"),
         (prompt_checks, "sample_rows"),
     ):
 

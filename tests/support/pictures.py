@@ -7,6 +7,7 @@ import numpy as np
 import PIL.Image
 from chat_templates import TEMPLATES, tokenizer_for
 from odd_tokenizers import SPECIAL, byte_level
+from tiny_models import SHAPE
 
 from megarl.types import data_url
 
@@ -35,6 +36,7 @@ def with_patches(folder, family="qwen2_5", template=None):
     tokenizer.chat_template = template or tokenizer.chat_template
     tokenizer.save_pretrained(folder)
     keys = {"model_type": "qwen3_vl", "image_token_id": tokenizer.convert_tokens_to_ids("<|image_pad|>")}
+    keys["text_config"] = SHAPE | {"model_type": "qwen3_vl_text", "head_dim": 32}
     size = {"shortest_edge": 256, "longest_edge": 4096}
     (folder / "config.json").write_text(json.dumps(keys))
     (folder / "preprocessor_config.json").write_text(json.dumps({"patch_size": 4, "merge_size": 2, "size": size}))

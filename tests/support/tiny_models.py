@@ -41,6 +41,14 @@ def make_model(folder: Path, family: str, seed: int = 0, **changes: object) -> P
     return folder
 
 
+def config_only(folder: Path, positions: int = 8192) -> Path:
+    """A model's folder without weights, for what reads only its number of positions."""
+    from transformers import AutoConfig
+
+    AutoConfig.for_model("llama", **SHAPE | {"max_position_embeddings": positions}).save_pretrained(folder)
+    return folder
+
+
 def _save(folder: Path, model_type: str, seed: int, keys: dict[str, object]) -> None:
     from transformers import AutoConfig, AutoModelForCausalLM
 

@@ -7,7 +7,20 @@ from typing import Any
 from megarl.commands.migration.source import Source
 from megarl.commands.migration.text import as_yaml, one_line
 
-SECTIONS = ("run", "model", "data", "reward", "recipe", "schedule", "optim", "critic", "rollout", "eval", "learner")
+SECTIONS = (
+    "run",
+    "model",
+    "data",
+    "reward",
+    "recipe",
+    "schedule",
+    "optim",
+    "dpo",
+    "critic",
+    "rollout",
+    "eval",
+    "learner",
+)
 COMMENT_COLUMN = 40
 BARE = re.compile(r"(?!true$|false$|null$)[a-z][a-z0-9_]*")
 

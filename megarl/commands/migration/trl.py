@@ -24,8 +24,8 @@ def translate(
     draft = Draft(source := Source(file, overridden(settings, overrides), KEYS))
     release = Release(source, HISTORY, source.optional(VERSION_KEY, str) or "", OLDEST)
     updates = _batches(draft)
-    _run(draft, updates)
-    _model(draft)
+    translate_run(draft, updates)
+    translate_model(draft)
     _data(draft, is_open_r1=bool({*translate_reward(draft)} & {*OPEN_R1.values()}))
     common.images(draft, find_images)
     if not release.name and "reward.as_messages" in draft.values:
@@ -41,16 +41,20 @@ def translate(
             source.refuse("ref_model_mixup_alpha", "megarl replaces the reference, and doesn't mix; use 1")
         every = math.ceil(source.count("ref_model_sync_steps") / updates)
         draft.set("schedule.reference_every", every, "ref_model_sync_steps")
-    _optimizer(draft, updates)
+    translate_optimizer(draft, updates)
     common.engines(draft, "vllm_tensor_parallel_size")
     common.trackers(draft, "report_to", source.peek("log_completions") is True)
-    keys = "gradient_checkpointing", "activation_checkpointing"  # the second is its name from transformers 5.23
-    key = next((key for key in keys if source.peek(key) is not None), keys[0])
-    if source.hint(key, bool) is not False:
-        draft.set("learner.recompute", "full", key)
+    translate_recompute(draft)
     draft.differences += release.differences
     draft.assumed, draft.ignored = [*release.assumed()], source.ignored()
     return draft
+
+
+def translate_recompute(draft: Draft) -> None:
+    keys = "gradient_checkpointing", "activation_checkpointing"  # the second is its name from transformers 5.23
+    key = next((key for key in keys if draft.source.peek(key) is not None), keys[0])
+    if draft.source.hint(key, bool) is not False:
+        draft.set("learner.recompute", "full", key)
 
 
 def _batches(draft: Draft) -> int:
@@ -86,7 +90,7 @@ def _batches(draft: Draft) -> int:
     return max(generated // update, 1) * passes
 
 
-def _run(draft: Draft, updates: int) -> None:
+def translate_run(draft: Draft, updates: int) -> None:
     source = draft.source
     if (most := source.get("max_steps", int)) > 0:
         draft.set("run.steps", -(-most // updates), "max_steps", why=f"{updates} updates a step" * (updates > 1))
@@ -95,10 +99,10 @@ def _run(draft: Draft, updates: int) -> None:
     if (seed := source.hint("seed", int)) is not None:
         draft.set("run.seed", seed, "seed")
     origin = "save_steps" if source.peek("save_strategy") == "steps" else "save_strategy"
-    common.checkpoints(draft, _interval(draft, "save", updates), origin, "save_total_limit")
+    common.checkpoints(draft, interval(draft, "save", updates), origin, "save_total_limit")
 
 
-def _interval(draft: Draft, action: str, updates: int) -> int | None:
+def interval(draft: Draft, action: str, updates: int) -> int | None:
     """Return the steps between saves or evaluations; None for an epoch, and 0 for never."""
     source, key = draft.source, f"{action}_steps"
     strategy = source.hint(f"{action}_strategy", str)
@@ -115,7 +119,7 @@ def _interval(draft: Draft, action: str, updates: int) -> int | None:
     return math.ceil(every / updates)
 
 
-def _model(draft: Draft) -> None:
+def translate_model(draft: Draft) -> None:
     source = draft.source
     path, revision = source.get("model_name_or_path", str), source.optional("model_revision", str)
     draft.set("model.path", path if revision in (None, "main") else f"{path}@{revision}", "model_name_or_path")
@@ -190,7 +194,7 @@ def _evaluation(draft: Draft, updates: int) -> None:
     draft.copy("data.eval", "dataset_name", str)
     draft.copy("data.eval_split", "dataset_test_split", str)
     common.keep_copies(draft)
-    common.periodically(draft, "evaluate", _interval(draft, "eval", updates), "eval_strategy")
+    common.periodically(draft, "evaluate", interval(draft, "eval", updates), "eval_strategy")
     loads_best = source.hint("load_best_model_at_end", bool)
     if loads_best or source.peek("save_strategy") == "best":
         draft.set("run.keep_best", "eval/score", "load_best_model_at_end" if loads_best else "save_strategy")
@@ -204,7 +208,7 @@ def _evaluation(draft: Draft, updates: int) -> None:
     common.sampling(draft, "eval", "temperature", "top_p", "top_k")
 
 
-def _optimizer(draft: Draft, updates: int) -> None:
+def translate_optimizer(draft: Draft, updates: int) -> None:
     source = draft.source
     lr = draft.copy("optim.lr", "learning_rate", float)
     draft.set("optim.lr_schedule", schedule := source.choice("lr_scheduler_type", SCHEDULES), "lr_scheduler_type")

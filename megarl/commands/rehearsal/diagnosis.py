@@ -50,10 +50,15 @@ def exhausted(error: str) -> Memory | None:
 
 def out_of_memory(config: Config, phase: str, memory: Memory, usage: PhaseUsage, error: str) -> RehearsalFailed:
     """Return the error of a rehearsal that has run out of memory, with this much in use."""
+    used = usage.gpu if memory == "GPU" else usage.host
+    if config.is_offline:
+        return RehearsalFailed(
+            f"out of {memory} memory in phase {phase}, with {used:.3g} GiB in use\n{redacted(error.splitlines()[0])}\n"
+            "use a layout of megarl plan, learner.recompute=full, or a lower learner.micro_batch_tokens"
+        )
     arch, hardware = architecture(read_hf_config(config.model.path)), Hardware.of_job(config)
     planned = _figures(PhasePlan(config, arch, hardware), memory)[phase]
     changes = nearest_layout(config, arch, hardware, phase, memory, usage)
-    used = usage.gpu if memory == "GPU" else usage.host
     advice = "no similar layout is expected to fit; use more nodes (megarl plan), or lower the token limits"
     if changes:
         advice = f"the nearest layout that should fit: {pasted(changes)}"

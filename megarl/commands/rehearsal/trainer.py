@@ -53,7 +53,7 @@ def rehearse(given: Config, checked: CheckedRun | None) -> None:
                 raise
             raise out_of_memory(config, phase, memory, meter.usage[phase], words) from error
         if of_ranks := job.mesh.collect(dict(meter.usage)):
-            usage = {name: _highest([of[name] for of in of_ranks]) for name in of_ranks[0]}
+            usage = {name: highest([of[name] for of in of_ranks]) for name in of_ranks[0]}
             hardware, steps = Hardware.of_job(config), trained_steps(job.log.recorded())
             if trainer.sizes:
                 config = trainer.sizes.applied_to(config)
@@ -176,5 +176,5 @@ class NoStop(Stop):
         return False
 
 
-def _highest(of_ranks: list[PhaseUsage]) -> PhaseUsage:
+def highest(of_ranks: list[PhaseUsage]) -> PhaseUsage:
     return PhaseUsage(max(one.gpu for one in of_ranks), max(one.host for one in of_ranks), of_ranks[0].seconds)

@@ -142,8 +142,18 @@ SECTIONS = {
         ),
         Chart(
             "Validation loss",
-            "This is the negative log-likelihood per held-out target token.",
+            "This is the negative log-likelihood per held-out target token, or DPO's loss per held-out pair.",
             {"validation/loss": "loss"},
+        ),
+        Chart(
+            "Preference accuracy",
+            "This is the share of pairs whose chosen response has the higher implicit reward.",
+            {"dpo/accuracy": "training", "validation/accuracy": "held-out"},
+        ),
+        Chart(
+            "Preference margin",
+            "This is the chosen response's implicit reward minus the rejected one's.",
+            {"dpo/margin": "training", "validation/margin": "held-out"},
         ),
         Chart("Gradient norm", "The norm is measured before gradient clipping.", {"optim/grad_norm": "norm"}),
         Chart("Learning rate", "This is the policy's learning rate.", {"optim/lr": "rate"}),

@@ -68,7 +68,7 @@ def _summary(run: Run, results: list[Result], name: str) -> dict[str, Any]:
     return {
         "name": name,
         "evaluation": evaluation_facts(run.folder) if run.is_evaluation else None,
-        "recipe": "sft" if is_sft(run) else run.settings.get("recipe.name"),
+        "recipe": _offline_job(run) if is_sft(run) else run.settings.get("recipe.name"),
         "model": run.settings.get("model.path"),
         "data": " and ".join(data) if isinstance(data, dict | list) else data,
         "planned": run.settings.get("run.steps"),
@@ -123,3 +123,7 @@ def _settings(runs: list[Run]) -> list[tuple[str, list[Any]]]:
     """Return each setting with its value in every run."""
     keys = dict.fromkeys(key for run in runs for key in run.settings if key not in NOT_COMPARED)
     return [(key, [run.settings.get(key) for run in runs]) for key in keys]
+
+
+def _offline_job(run: Run) -> str:
+    return "dpo" if run.settings.get("run.job") == "dpo" else "sft"

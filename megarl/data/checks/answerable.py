@@ -35,6 +35,12 @@ _LABEL = re.compile(r"[A-Za-z][\w-]{0,40}", re.ASCII)  # one word, such as a top
 _SETTINGS = ("system", "tools")  # columns that the reader puts into a prompt, if it can
 FEW_LISTS, MANY_LISTS = 0.05, 100  # above this share of a source's rows, or this number, lists need data.list_answer
 _LIST_KEY = "data.list_answer"
+_HOW_TO_PLACE = {  # a column, by the form of its row
+    "problem": "if the questions need it, add {{row.{0}}} to data.prompt_template",
+    "conversation": "if the questions need it, add {{row.{0}}} to data.prompt_template with "
+    "data.conversations_as_problems=true",
+    "text": "if it is the prompt, set data.prompt_key={0}",
+}
 
 
 class Answerable:
@@ -74,13 +80,17 @@ class Answerable:
     @property
     def fix(self) -> str:
         """What to check if too many rows are unusable."""
+        if self._is_sft:
+            return "check the keys that name their columns, such as data.prompt_key and data.answer_key"
         answer = "reward.code.tests_key" if "code" in self._terms else "data.answer_key"
         fix = f"check data.prompt_key, {answer} and reward.name"
-        may_lack_answers = self._data.answer_key and not self._is_sft and not self._terms & {*MATH, "countdown"}
+        may_lack_answers = self._data.answer_key and not self._terms & {*MATH, "countdown"}
         return f"{fix} (if the reward needs no ground truth, set data.answer_key=null)" if may_lack_answers else fix
 
     def check_cells(self, where: str, problem: Problem, is_table: bool) -> None:
         """Raise UnusableRow for a damaged cell. Outside mathematics and CSV files, the same text may be meant."""
+        if problem.form == "text":
+            return
         if not self._is_sft:
             check_answer(where, problem.answer, is_math=bool(self._terms & MATH))
         remedy = "" if self._is_math else "; if that is meant, set data.auto_format=false"
@@ -99,12 +109,8 @@ class Answerable:
         """
         if problem.answer == "NaN" and self._is_math:
             raise UnusableRow(f"{where}: the ground truth is a table's missing value, 'NaN'")
-        if "code" in self._terms:
-            problem = self._with_code(where, problem)
-        elif "countdown" in self._terms and problem.answer and not self._is_sft:
-            self._check_countdown(where, problem)
-        else:
-            problem = self._choices.checked(where, problem)
+        if problem.form == "problem":
+            problem = self._completed(where, problem)
         if self._is_math and (structure := structure_of(problem.answer)):
             column = self._data.answer_key
             fix = f"data.answer_key={column}.KEY" if isinstance(problem.ground_truth, dict) else "data.answer_pattern"
@@ -122,6 +128,14 @@ class Answerable:
             used = folded(self._data.prompt_key), folded(problem.answer_key), *_SETTINGS
         self._find_unused(where, problem, used)
         return self._with_items(where, problem) if self._terms & {*MATH, "judge"} and not self._is_sft else problem
+
+    def _completed(self, where: str, problem: Problem) -> Problem:
+        if "code" in self._terms:
+            return self._with_code(where, problem)
+        if "countdown" in self._terms and problem.answer and not self._is_sft:
+            self._check_countdown(where, problem)
+            return problem
+        return self._choices.checked(where, problem)
 
     def report(self) -> None:
         """Report prompts that lack what their grader needs, and lists of unknown meaning. Raises UserError."""
@@ -195,11 +209,12 @@ class Answerable:
 
     def _find_unused(self, where: str, problem: Problem, used: Collection[str]) -> None:
         """Count the columns that are named like a part of a prompt, are not `used`, and don't just repeat it."""
+        has_templates = problem.form == "problem"
         for column, value in problem.row.items():
             if (name := folded(column)) in used or name in self._used_columns:
                 continue
             is_part = self._may_be_part(name, value)
-            if not (is_part or name in _SETTINGS) or is_placed(self._data, [column]):
+            if not (is_part or name in _SETTINGS) or has_templates and is_placed(self._data, [column]):
                 continue
             value = decoded(value)
             while value and isinstance(value, list | dict):  # its first text stands for all
@@ -208,8 +223,7 @@ class Answerable:
                 continue
             if " ".join(value[:200].split()) in " ".join(shown_text(self._data, problem).split()):
                 continue
-            fix = f"if the questions need it, add {{row.{column}}} to data.prompt_template"
-            fix += "; if not, list it in data.columns"
+            fix = _HOW_TO_PLACE[problem.form].format(column) + "; if not, list it in data.columns"
             if is_part:
                 self._gaps.add(where, f"lack the column {column}", fix)
             elif name == "system" or not self._has_episodes:

@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 
 from megarl.config import Config, RewardConfig
+from megarl.config.jobs import OFFLINE_JOBS
 from megarl.data.checked import CheckedData
 from megarl.data.loading import Split
 from megarl.data.problems import Problem
@@ -24,10 +25,10 @@ def previews_of(config: Config, command: str, data: CheckedData, tokenizer: Any)
     previews = {}
     for split, problem in _first_problems(data):
         task = config.of_tasks[problem.task]
-        (prompt,) = prompt_texts(task.data, [problem], tokenizer)
+        prompt = problem.text if problem.form == "text" else prompt_texts(task.data, [problem], tokenizer)[0]
         scope = ", before the environment adds to it" if task.environment.has_episodes else ""
-        truths = [f"Response: {problem.answer}"] if command == "sft" else _truths(task.reward, problem.as_prompt())
-        lines = [f"Prompt of {problem.id}{scope}:", shortened(prompt, MAX_PROMPT)]
+        truths = _responses(problem) if command in OFFLINE_JOBS else _truths(task.reward, problem.as_prompt())
+        lines = [f"{'Prompt' if truths else 'Text'} of {problem.id}{scope}:", shortened(prompt, MAX_PROMPT)]
         lines += [shortened(truth, MAX_TRUTH) for truth in truths]
         previews[printable(f"data.{split}: {problem.source}")] = printable("\n".join(lines))
     return previews
@@ -41,6 +42,12 @@ def _first_problems(data: CheckedData) -> Iterator[tuple[Split, Problem]]:
             candidates = (problems[int(row)] for row in selected[(selected >= rows.start) & (selected < rows.stop)])
             usable = (problem for problem in candidates if split == "eval" or problem.id not in skipped)
             yield split, next(usable, problems[rows.start])
+
+
+def _responses(problem: Problem) -> list[str]:
+    if problem.rejected:
+        return [f"Chosen: {problem.answer}", f"Rejected: {problem.rejected[-1]['content']}"]
+    return [] if problem.form == "text" else [f"Response: {problem.answer}"]
 
 
 def _truths(reward: RewardConfig, prompt: Prompt) -> list[str]:

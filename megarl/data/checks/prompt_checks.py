@@ -21,7 +21,7 @@ from megarl.data.checks.unusable import MOST_SHARE
 from megarl.data.checks.variables import check_variables
 from megarl.data.problems import Problem, Problems
 from megarl.data.prompts import encode_prompts, prompt_texts
-from megarl.data.sft.demonstrations import targets_for
+from megarl.data.sft.targets import targets_for
 from megarl.rewards.reasoning import after_reasoning
 from megarl.runtime.messages.harmful import Harmful
 from megarl.runtime.messages.terminal import harmful
@@ -50,7 +50,11 @@ def check_prompts(
     embedding. `with_responses` checks the responses of sft too.
     """
     limit = data.max_prompt_tokens
-    rows = sample_rows(problems, lambda row: is_overlong(row.text, limit) or is_overlong(row.answer, limit))
+
+    def is_skipped(row: Problem) -> bool:  # a text has no prompt
+        return row.form == "text" or is_overlong(row.text, limit) or is_overlong(row.answer, limit)
+
+    rows = sample_rows(problems, is_skipped)
     losses = []
     if with_responses:
         targets = targets_for(data, tokenizer)

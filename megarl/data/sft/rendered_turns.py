@@ -112,6 +112,13 @@ class Writer:
 
         return chat, runs_of(trained)
 
+    def with_tail(self, row: Row, chat: list[Turn], run: Run) -> Run:
+        """Return a row's last run, whose last target also has what the template writes behind the end of the turn."""
+        whole = render(self._data, self._tokenizer, chat, row.id, False, row.tools)
+        if not whole.startswith(run.text):
+            return run
+        return run._replace(text=whole, spans=[*run.spans[:-1], run.spans[-1]._replace(stop=len(whole))])
+
     def _near(self, chat: list[Turn], place: int) -> Rendered | None:
         """Render a turn behind a question, or behind the calls and results that it follows; None if that fails."""
         start, content = place - 1, chat[place]["content"]

@@ -318,7 +318,7 @@ def _weights(stage: Stage, learner: Learner) -> dict[str, Any]:
 def _build_reference(learner: Learner, place: int, index: int) -> Stage:
     """Build a model that has only this layer of this chunk, in fp32, with the run's adapters but without weights."""
     options = learner.config.learner.model_copy(update={"megatron": {}, "recompute": "none", "router_aux_loss": 0.0})
-    hf_config = for_length(read_hf_config(learner.config.model.path), learner.config.max_sequence_tokens)
+    hf_config = for_length(read_hf_config(learner.config.model.path), learner.config.rope_tokens)
     config, builder = transformer_config(hf_config, options, "fp32"), builder_of(learner.arch)
     config.perform_initialization = False
     virtual_stage = place if len(learner.policy.chunks) > 1 else None

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from megarl.algorithms.trial import check_own
 from megarl.config import Config
+from megarl.config.jobs import JOBS, OFFLINE_JOBS
 from megarl.data.checked import CheckedData
 from megarl.data.loading import LoadedData
 from megarl.loop.preflight.data import (
@@ -54,6 +55,8 @@ def check_run(
 
     Without `weights`, the models' weight files are not needed. `problems` take the place of the config's data.
     """
+    if command in JOBS:
+        config = config.for_job(command)
     check_packages(config, command)
     if not counts_epochs(config):  # otherwise that needs the data
         check_run_folder(config, command, resume)
@@ -76,7 +79,7 @@ def _check_surroundings(checks: Checklist, config: Config, command: str) -> None
     with checks.check():
         check_precision(config)
     with checks.check():
-        check_machine(config, generates=command != "sft")
+        check_machine(config, generates=command not in OFFLINE_JOBS)
     with checks.check():
         check_trackers(config)
 
@@ -85,7 +88,7 @@ def _check_models(checks: Checklist, config: Config, command: str, weights: bool
     """Return whether the policy has passed, so that later checks can use its tokenizer."""
     with checks.check() as policy:
         check_model(config, command, weights=weights)
-    if command == "train" and policy.is_complete:
+    if command in ("train", "dpo") and policy.is_complete:
         with checks.check():
             check_reference(config, weights=weights)
     if command == "train":
@@ -144,11 +147,11 @@ def _check_resolved(
             find_origin(config)
         if resume:
             check_inputs(config, data.problems)
-        if command == "sft":
+        if command in OFFLINE_JOBS:
             check_same_rows(config, data)
     with checks.check():
         check_gpu_memory(config, command)
-        if command != "sft":
+        if command not in OFFLINE_JOBS:
             check_state_blocks(config)
     if command == "train":
         with checks.check():

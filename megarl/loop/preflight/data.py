@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from megarl.config import Config
+from megarl.config.jobs import OFFLINE_JOBS
 from megarl.data.chat.tokenizer import policy_tokenizer
 from megarl.data.checked import CheckedData
 from megarl.data.checks.unusable import FEW_SHARE
@@ -66,7 +67,7 @@ def check_services(config: Config, command: str, problems: Splits) -> None:
     from megarl.loop.preflight.environment import check_episodes
     from megarl.rollout.teacher.served import check_teacher
 
-    if config.environment.has_episodes and command != "sft":
+    if config.environment.has_episodes and command not in OFFLINE_JOBS:
         check_python("environment.python", config.environment.python, config.environment.name != "calculator")
         with unless_down(config):
             check_episodes(config, problems)
@@ -82,10 +83,11 @@ def check_prompts(config: Config, command: str, problems: Splits) -> None:
 
     tokenizer = policy_tokenizer(config.model)
     vocabulary = read_hf_config(config.model.path).vocab_size
+    data = config.data.model_copy(update={"assistant_turns": "last"}) if command == "dpo" else config.data
     warnings = []
     for members in problems.values():
-        warnings += faithful.check_prompts(config.data, members, tokenizer, vocabulary, command == "sft")
-    if command != "sft":
+        warnings += faithful.check_prompts(data, members, tokenizer, vocabulary, command in OFFLINE_JOBS)
+    if command not in OFFLINE_JOBS:
         _check_asks_for_tags(config, problems, tokenizer)
     for warning in dict.fromkeys(warnings):
         warn(ADVICE, warning)
@@ -97,7 +99,7 @@ def check_parsers(config: Config, command: str, problems: Splits) -> None:
     from megarl.rollout.decoding import Reader
     from megarl.rollout.multi_turn.parsing import Parser
 
-    if command == "sft":
+    if command in OFFLINE_JOBS:
         return
     reader = Reader(config, policy_tokenizer(config.model))
     if config.learns_from_rewards or "eval" in problems:
@@ -159,7 +161,7 @@ def check_lengths(config: Config, command: str, problems: LoadedData) -> dict[Sp
     from megarl.loop.preflight.demonstrations import check_demonstrations
 
     tokenizer = policy_tokenizer(config.model)
-    if command == "sft":
+    if command in OFFLINE_JOBS:
         if config.schedule.skip_prompts:
             warn(ADVICE, "schedule.skip_prompts is ignored: it acts only in megarl train", "schedule.skip_prompts")
         return {split: check_demonstrations(config, tokenizer, problems, split) for split in problems}

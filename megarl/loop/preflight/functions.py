@@ -12,6 +12,7 @@ from megarl.algorithms.credit import valid_groups
 from megarl.algorithms.custom import custom_function, step_arguments
 from megarl.algorithms.trial import try_objective
 from megarl.config import Config, RewardConfig
+from megarl.config.jobs import OFFLINE_JOBS
 from megarl.config.scores import deciding_fix, without_deciding_term
 from megarl.data.chat.tokenizer import policy_tokenizer
 from megarl.data.checked import CheckedData
@@ -37,7 +38,7 @@ _GRADED = 32  # given responses of each task
 
 
 def check_functions(config: Config, command: str, data: CheckedData) -> None:
-    if command == "sft" and config.run.callbacks:
+    if command in OFFLINE_JOBS and config.run.callbacks:
         warn(ADVICE, "run.callbacks is ignored: it acts only in megarl train", "run.callbacks")
     if config.run.callback_arguments and not config.run.callbacks:
         warn(ADVICE, "run.callback_arguments is ignored: it acts only with run.callbacks", "run.callback_arguments")

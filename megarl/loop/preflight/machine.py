@@ -6,6 +6,7 @@ import os
 import torch
 
 from megarl.config import Config
+from megarl.config.jobs import OFFLINE_JOBS
 from megarl.config.rollout import RolloutConfig
 from megarl.run.launcher import rank_count
 from megarl.runtime.imports import without_wandb
@@ -24,7 +25,7 @@ KNOWN_CAPABILITIES = ((8, 0), (8, 6), (8, 9), (9, 0), (10, 0), (10, 3), (12, 0))
 
 def libraries_of(config: Config, command: str) -> list[str]:
     """Return the libraries that a command needs on this machine. With Ray, only the engines' nodes need vLLM."""
-    generates = command != "sft" and (config.rollout.placement != "ray" or folder_of("vllm"))
+    generates = command not in OFFLINE_JOBS and (config.rollout.placement != "ray" or folder_of("vllm"))
     return [*COMMON, *["megatron-core"] * (command != "eval"), *["vllm"] * bool(generates)]
 
 

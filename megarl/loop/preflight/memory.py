@@ -12,6 +12,7 @@ from megarl.config import Config
 from megarl.config.attention import has_fused_layers
 from megarl.config.checkpoint_format import choose_format
 from megarl.config.contradictions import contradictions
+from megarl.config.jobs import OFFLINE_JOBS
 from megarl.models.architecture import Architecture
 from megarl.models.family import architecture, read_hf_config
 from megarl.planner.engines import state_blocks_gib
@@ -27,6 +28,7 @@ from megarl.planner.memory import (
     of_update,
     parameters,
 )
+from megarl.planner.offline import SMALLEST_MICRO_BATCH, as_learner_sees, lack_of_memory
 from megarl.planner.search import refusal_of
 from megarl.planner.sizes import choose_sizes
 from megarl.run.launcher import rank_count
@@ -60,6 +62,8 @@ def check_gpu_memory(config: Config, command: str) -> None:
     from megarl.planner.host_memory import describe, host_gib
     from megarl.rollout.engines.engine import ranks_here
 
+    if command in OFFLINE_JOBS and torch.cuda.is_available():
+        return _check_offline_memory(config)
     if command != "train" or config.rollout.placement != "colocated" or not torch.cuda.is_available():
         return
     gpus = torch.cuda.device_count()
@@ -110,6 +114,19 @@ def check_gpu_memory(config: Config, command: str) -> None:
             f"this node has {memory_limit() / GIB:,.0f} GiB of memory, and the run may take "
             f"{describe(host)}; ask for more memory, or use more nodes",
         )
+
+
+def _check_offline_memory(config: Config) -> None:
+    """Warn if an update of full micro-batches may not fit. An unset size is tried on the GPUs, and may shrink."""
+    gpus = torch.cuda.device_count()
+    ranks = int(os.environ["WORLD_SIZE"]) if "RANK" in os.environ else rank_count(config.learner, gpus)
+    total = min(torch.cuda.get_device_properties(gpu).total_memory for gpu in range(gpus)) / GIB
+    arch, planned = architecture(read_hf_config(config.model.path)), as_learner_sees(config)
+    if not config.learner.micro_batch_tokens:
+        planned = planned.with_settings(learner={"micro_batch_tokens": SMALLEST_MICRO_BATCH})
+    own_layers = not has_fused_layers(arch, config.learner, torch.bfloat16)
+    if lack := lack_of_memory(budget(planned, arch, ranks, ranks, total, own_layers)):
+        warn(ADVICE, f"by calculation, {lack}; use a layout of megarl plan", "learner.micro_batch_tokens")
 
 
 def _remedies(config: Config, arch: Architecture, options: _Options, budget_of: Callable[[Config], Budget]) -> str:

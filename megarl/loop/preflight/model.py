@@ -7,13 +7,14 @@ import torch
 
 from megarl.config import Config, LoraConfig
 from megarl.config.attention import OWN_BACKENDS, missing_here
-from megarl.config.data import SFT_LIMITS
+from megarl.config.jobs import OFFLINE_JOBS
 from megarl.config.quantization import check_shapes
 from megarl.data.chat.tokenizer import (
     check_stop_tokens,
     check_vocabulary,
     load_tokenizer,
 )
+from megarl.data.sft.limits import token_limits
 from megarl.loop.preflight.drafter import check_drafter
 from megarl.loop.preflight.vision import check_same_images, check_vision
 from megarl.models.adapters import EXPERTS, FUSED, adapted_rows, module_of
@@ -45,12 +46,12 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
             harmful(Harmful.ADAPTER_LAYOUT, doubt, "model.path")
         _describe_adapter(config, command, config.model.adapter)
     check_vocabulary(tokenizer, arch.vocab_size, path)
-    if command != "sft":
+    if command not in OFFLINE_JOBS:
         check_stop_tokens(tokenizer, hf_config, path)
     if command != "eval":
         _check_learner(config, hf_config, arch, config.learner.expert_model_parallel_size)
         _check_updates(config, arch)
-    if command != "sft":  # a Ray cluster's engines count as having GPUs
+    if command not in OFFLINE_JOBS:  # a Ray cluster's engines count as having GPUs
         arch.check_engine_layout(config.rollout.tensor_parallel_size, config.rollout.expert_parallel)
         arch.check_generation(config, on_gpu := usable_gpus() > 0 or config.rollout.placement == "ray")
         check_adapters(config if command == "train" else serving_adapter(config), arch, on_gpu)
@@ -61,8 +62,7 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
             check_head(path, weights)
         if config.rollout.expert_parallel and not arch.experts:
             raise UserError("rollout.expert_parallel=true, but this model has no experts; use false")
-    is_limited = command != "sft" or len(config.sft_limits) == len(SFT_LIMITS)  # else the model's positions limit rows
-    if is_limited and (too_long := _too_long(config, arch)):
+    if command not in OFFLINE_JOBS and (too_long := _too_long(config, arch)):  # those drop what doesn't fit
         raise UserError(too_long)
     if not is_limited and arch.short_positions:
         raise UserError(
@@ -88,7 +88,7 @@ def _describe_adapter(config: Config, command: str, adapter: str) -> None:
 
 
 def check_reference(config: Config, *, weights: bool = True) -> None:
-    """Raise UserError if the KL's reference model can't score what the policy samples."""
+    """Raise UserError if the KL's reference model can't score the policy's sequences."""
     path = config.model.reference
     if path is None:
         return
@@ -107,7 +107,7 @@ def check_reference(config: Config, *, weights: bool = True) -> None:
         if config.data.images:
             check_vision(config, path, "sft", weights)
             check_same_images(config, path)
-        if too_long := _too_long(config, arch) or _too_long_for_teacher(config, arch):
+        if too_long := _too_long_for_reference(config, arch):
             harmful(Harmful.SHORT_REFERENCE, f"{key}: {too_long}", "model.reference")
     except UserError as error:  # the readers of a model's files call it model.path
         words = str(error).replace(f"model.path={path}", key)
@@ -212,6 +212,17 @@ def _check_lora(config: Config, lora: LoraConfig, arch: Architecture) -> None:
         )
     if adapts_experts and config.learner.megatron.get(key := "use_transformer_engine_op_fuser"):
         raise UserError(f"learner.megatron.{key} would bypass the experts' adapters; remove it")
+
+
+def _too_long_for_reference(config: Config, arch: Architecture) -> str | None:
+    """Return one line if the reference has fewer positions than the sequences that it may have to score."""
+    if not config.is_offline:
+        return _too_long(config, arch) or _too_long_for_teacher(config, arch)
+    longest, positions = token_limits(config, "conversation").sequence, arch.max_position_embeddings
+    if longest <= positions:
+        return None
+    fix = f"set data.max_sequence_tokens={positions}"
+    return f"a row may have {longest} tokens, more than its {positions} positions; {fix}"
 
 
 def _too_long_for_teacher(config: Config, arch: Architecture) -> str | None:

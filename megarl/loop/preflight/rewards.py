@@ -3,6 +3,7 @@
 from functools import partial
 
 from megarl.config import Config
+from megarl.config.jobs import OFFLINE_JOBS
 from megarl.config.tasks import naming
 from megarl.data.loading import Splits
 from megarl.data.tasks import each_task
@@ -23,7 +24,7 @@ from megarl.types import UserError
 
 def check_reward(config: Config, command: str, problems: Splits) -> TestedRows:
     """Run all checks of the reward, and return what the tests of code rows have shown."""
-    if command != "sft":
+    if command not in OFFLINE_JOBS:
         check_correctness(config)
     check_ground_truths(config, command, problems)
     tested = check_code_tests(config, command, problems)
@@ -34,7 +35,7 @@ def check_reward(config: Config, command: str, problems: Splits) -> TestedRows:
 @of_each_task
 def check_ground_truths(config: Config, command: str, problems: Splits) -> None:
     """Check that the built-in rewards can use the ground truths. This runs no code of the user's."""
-    if command == "sft":
+    if command in OFFLINE_JOBS:
         return
     graded = _graded(config, problems)
     if "eval" in problems.keys() - graded.keys() or len(graded) < len(problems) and config.learns_from_rewards:
@@ -55,7 +56,7 @@ def check_code_tests(config: Config, command: str, problems: Splits) -> TestedRo
     """Try the tests of the rows that the code reward grades."""
     tested = TestedRows()
     for name, task, own in each_task(config, problems):
-        if command != "sft" and "code" in terms(task.reward.name):
+        if command not in OFFLINE_JOBS and "code" in terms(task.reward.name):
             with naming(name):
                 check_code_rows(task, _graded(task, own), tested)
     return tested
@@ -64,7 +65,7 @@ def check_code_tests(config: Config, command: str, problems: Splits) -> TestedRo
 @of_each_task
 def check_reward_calls(config: Config, command: str, problems: Splits) -> None:
     """Check that a worker can import the user's function, as in the run, and that the reward gives verdicts."""
-    if command == "sft":
+    if command in OFFLINE_JOBS:
         return
     reward = config.reward
     check_python("reward.python", reward.python, ":" in reward.name)

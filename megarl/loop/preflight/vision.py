@@ -5,6 +5,7 @@ from importlib.util import find_spec
 import numpy as np
 
 from megarl.config import Config
+from megarl.config.jobs import OFFLINE_JOBS
 from megarl.data.chat.image_processor import Patches, image_processor
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.vision import check_encoder, mrope_axes
@@ -23,7 +24,7 @@ def check_vision(config: Config, path: str, command: str, weights: bool) -> None
         check_encoder(path)
     if command != "eval" and not config.learner.packing:
         raise UserError("learner.packing=false: images need packed micro-batches; use true")
-    has_engines_here = command != "sft" and config.rollout.placement != "ray"
+    has_engines_here = command not in OFFLINE_JOBS and config.rollout.placement != "ray"
     if weights and has_engines_here and isinstance(processor, Patches) and not find_spec("torchvision"):
         raise UserError("data.images=true: vLLM needs torchvision for Qwen's images; install the build for your torch")
 

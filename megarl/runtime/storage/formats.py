@@ -7,7 +7,8 @@
 5  releases 7fd5525d to 970f1acd
 6  release eabfa9ae: inputs.json states its format and releases, and has fingerprints of the data's source files; an
    evaluation stores its samples as a run does, one on each line, and a sample without a score has a null reward
-7  config.yaml has the provenance of its settings; a mirror has an index of its records; tracker_ids.json
+7  config.yaml has the provenance of its settings; a mirror has an index of its records; tracker_ids.json;
+   run.job
 
 The `migrate_` functions change no file, so reports, exports and conversions only read. A folder that is continued by
 another release gets `upgrade_run` or `upgrade_evaluation` once, under its lock. It keeps its state and its settings,
@@ -101,6 +102,18 @@ def migrate_config(config: dict[str, Any]) -> dict[str, Any]:
         if _below(config, section).get(key) is None:
             _below(config, section).pop(key, None)
     return config
+
+
+def migrate_job(config: dict[str, Any], record: Inputs) -> dict[str, Any]:
+    """Return a recorded config with its job. Before run.job, sft read a whole conversation as it reads a problem."""
+    run, data = _below(config, "run"), _below(config, "data")
+    if record.get("command") != "sft" or "job" in run:
+        return config
+    has_templates = data.get("prompt_template", "{problem}") != "{problem}" or data.get("system_prompt")
+    limits = {data.get("max_prompt_tokens"), _below(config, "rollout").get("max_response_tokens")}
+    has_limits = data.get("sft_limits") or limits != {1024}
+    data = data | {"conversations_as_problems": bool(has_templates or has_limits)}
+    return config | {"run": run | {"job": "sft"}, "data": data}
 
 
 def migrate_sources(config: dict[str, Any], record: Inputs) -> dict[str, Any]:

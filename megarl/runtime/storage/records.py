@@ -18,7 +18,7 @@ SIGNATURES = {
     # A complete dump, without comments.
     CONFIG: r"(?!.*\n( {0,2}|  \w+: [\w.-]+ +)#)run:\n  dir: .*\n  base: none\n.*\neval:\n",
     "versions.json": r'\{\s*"(megarl|torch)": ',
-    "inputs.json": r'\{\s*"(command": "(train|sft)"|model\.path/)',
+    "inputs.json": r'\{\s*"(command": "(train|sft|dpo)"|model\.path/)',
     "eval.json": r'\{\s*"model": .*"samples_per_prompt": ',
     "example_prompts.txt": r"==> data\.(train|eval): ",
     "unusable_rows.jsonl": r'\{"split": "(train|eval)", "source": ',
