@@ -117,8 +117,8 @@ def test_the_pieces_of_a_text_fit_and_predict_each_token_once(bos, length):
 
 def test_longrope_takes_the_factors_for_the_rows_and_not_for_rls_limits(file):
     config = file({"messages": CHAT})
-    assert load_job("train", config, []).rope_tokens == 2048 and load_job("sft", config, []).rope_tokens > 10**6
-    assert load_job("dpo", config, ["data.max_sequence_tokens=4096"]).rope_tokens == 4096
+    jobs = [load_job(job, config, ["data.max_sequence_tokens=8000"]) for job in ("train", "sft", "dpo")]
+    assert [job.rope_tokens for job in jobs] == [2048, 8000, 8000]
 
 
 def test_pairs_are_pointed_to_dpo(file):

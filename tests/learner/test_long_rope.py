@@ -68,9 +68,9 @@ def test_engine_and_learner_take_the_same_factors(model, tmp_path, tokens, chose
 
 def test_sft_needs_the_limits_that_choose_the_factors(model):
     sections = {"model": {"path": str(model)}, "data": {"train": "arithmetic", "max_prompt_tokens": 32}}
-    with pytest.raises(UserError, match="above 64 tokens; set both data.max_prompt_tokens and rollout.max_response"):
+    with pytest.raises(UserError, match="above 64 tokens; set data.max_sequence_tokens=64"):
         check_model(parse_config(sections), "sft")
-    check_model(parse_config(sections | {"rollout": {"max_response_tokens": 16}}), "sft")
+    check_model(parse_config(sections | {"data": {"train": "arithmetic", "max_sequence_tokens": 64}}), "sft")
 
 
 def test_a_teacher_prompt_may_not_outgrow_the_short_factors(model):

@@ -64,10 +64,10 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
             raise UserError("rollout.expert_parallel=true, but this model has no experts; use false")
     if command not in OFFLINE_JOBS and (too_long := _too_long(config, arch)):  # those drop what doesn't fit
         raise UserError(too_long)
-    if not is_limited and arch.short_positions:
+    if command in OFFLINE_JOBS and arch.short_positions and not config.data.max_sequence_tokens:
         raise UserError(
-            f"this model's LongRoPE has other frequencies for sequences above {arch.short_positions} tokens; set both "
-            "data.max_prompt_tokens and rollout.max_response_tokens, whose sum chooses them"
+            f"this model's LongRoPE has other frequencies for sequences above {arch.short_positions} tokens; set "
+            f"data.max_sequence_tokens={arch.short_positions}, or a higher limit for those"
         )
     is_own_teacher = command == "train" and config.has_local_reference and not config.model.reference
     if is_own_teacher and (too_long := _too_long_for_teacher(config, arch)):
