@@ -1,4 +1,4 @@
-"""megarl samples: write the samples of a run or an evaluation as one table, or the best ones as data for sft."""
+"""megarl samples: write the samples of a run or an evaluation as one table, or as data for SFT or DPO."""
 
 import argparse
 import os
@@ -24,30 +24,36 @@ examples:
   megarl samples runs/x --out x.parquet
   megarl samples runs/x --kind eval --step 100 --status wrong --out wrong.jsonl
   megarl samples evals/x --best 2 --out raft.jsonl
+  megarl samples runs/x --pairs --out pairs.jsonl
 """
 
 
 def main(arguments: list[str], program: str) -> None:
     options = _parse(arguments, program)
     folder, out = options.folder, options.out
-    if out.suffix not in (".jsonl", ".parquet") or (options.best and out.suffix != ".jsonl"):
-        raise UserError(f"--out {out}: should end in .jsonl{'' if options.best else ' or .parquet'}")
+    is_data = options.best or options.pairs
+    suffixes = (".jsonl",) if is_data else (".jsonl", ".parquet")
+    if out.suffix not in suffixes:
+        raise UserError(f"--out {out}: should end in {' or '.join(suffixes)}")
     if os.path.lexists(out):
         raise UserError(f"{out} exists; name another --out")
     files = selected_files(folder, options.step, options.kind or KINDS)
-    if options.best:
+    if is_data:
         is_evaluation = files[0].step is None
         if is_evaluation and not (options.kind or options.set):
             _check_not_held_out(folder)
         options.kind = options.kind or (["eval"] if is_evaluation else ["train", "greedy"])
-        options.status = options.status or [RewardStatus.CORRECT, RewardStatus.SCORED]
         files = selected_files(folder, options.step, options.kind)
+    if options.best:
+        options.status = options.status or [RewardStatus.CORRECT, RewardStatus.SCORED]
     remarks: list[str] = []
     rows = _filtered(files, options, remarks)
     with writing(out, "or name another --out"), scratch(out.parent, out.name) as temporary:
         partial = temporary / out.name
         if options.best:
             summary = _write_best(rows, folder, options.best, partial, out)
+        elif options.pairs:
+            summary = _write_pairs(rows, folder, partial, out)
         else:
             write = write_parquet if out.suffix == ".parquet" else write_jsonl
             summary = f"{out}: {write(rows, partial):,} samples"
@@ -61,13 +67,17 @@ def _parse(arguments: list[str], program: str) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog=program, description=__doc__, epilog=EXAMPLES, formatter_class=HelpFormatter)
     parser.add_argument("folder", type=path, metavar="FOLDER", help="of a run or an evaluation")
     parser.add_argument("--out", type=path, required=True, metavar="FILE", help="a new .parquet or .jsonl file")
-    add_selection(parser, "all", "all; with --best, a run's held-out and added samples are left out")
+    add_selection(parser, "all", "all; with --best or --pairs, a run's held-out and added samples are left out")
     parser.add_argument("--set", nargs="+", metavar="NAME", help="only these sources or evaluation sets")
     verdicts = [*map(str, RewardStatus)]
     text = f"only these verdicts: {', '.join(verdicts)}; default: all; with --best, correct and scored"
     parser.add_argument("--status", nargs="+", choices=verdicts, metavar="VERDICT", help=text)
     text = "write the N best distinct responses of each prompt, as data for megarl sft"
-    parser.add_argument("--best", type=int, metavar="N", help=text)
+    data = parser.add_mutually_exclusive_group()
+    data.add_argument("--best", type=int, metavar="N", help=text)
+    data.add_argument(
+        "--pairs", action="store_true", help="write each prompt's best and worst response, as data for DPO"
+    )
     options = parser.parse_args(arguments)
     if options.best is not None and options.best < 1:
         raise UserError(f"--best {options.best}: expected 1 or more responses of each prompt")
@@ -120,3 +130,15 @@ def _write_best(rows: Iterator[StoredSample], folder: Path, count: int, partial:
     keys += ["data.answer_pattern=null"] if config.data.answer_pattern else []
     prompts = len({(row.set, row.prompt_id) for row in best})
     return f"{out}: {len(best):,} responses to {prompts:,} prompts. To train: megarl sft CONFIG {shlex.join(keys)}"
+
+
+def _write_pairs(rows: Iterator[StoredSample], folder: Path, partial: Path, out: Path) -> str:
+    """Write preference pairs, and return their number with the command that makes a config for them."""
+    from megarl.data.sft.stored_pairs import best_and_worst, preference_rows
+    from megarl.run.resume import recorded_config
+
+    pairs = best_and_worst(rows)
+    if not pairs:
+        raise UserError(f"{folder}: no prompt has two finished responses with different rewards; sample more of each")
+    write_jsonl(preference_rows(pairs, recorded_config(folder)), partial)
+    return f"{out}: {len(pairs):,} pairs. To train: megarl dpo CONFIG {shlex.quote(f'data.train={out}')}"

@@ -200,3 +200,33 @@ def test_each_branch_of_an_episode_is_a_conversation_and_each_turn_is_trained_on
         trained = [said["content"] for said in row["messages"] if said["role"] == "assistant" and said.get("weight", 1)]
         assert trained == expected
     assert [len(messages) for messages in read_by_sft(config)] == [6, 6]
+
+
+def test_a_pair_is_a_prompts_best_and_worst_finished_response(capsys):
+    def sample(row, response, reward, **columns):
+        columns |= {"kind": "train", "set": "rows.jsonl", "response": response, "reward": reward}
+        return stored(f"rows.jsonl:{row}", f"{row}+1=", 0, "correct" if reward else "wrong", **columns)
+
+    first = [sample(1, "fair", 0.5), sample(1, "bad", 0), sample(1, "cut off", -1, ending="token_limit")]
+    second = [sample(1, "good", 1), sample(1, "outage", None), sample(2, "right", 1), sample(2, "right too", 1)]
+    rows = [{"question": f"{row}+1=", "answer": str(row + 1)} for row in (1, 2)]
+    write_run({("train", 1): first, ("train", 2): second}, rows, prompt_template="Q: {problem}")
+    pair = {"id": "rows.jsonl:1", "prompt": "Q: 1+1=", "chosen": "good", "rejected": "bad", "templated": True}
+    assert exported("--pairs") == [pair]
+    assert "no prompt has two finished responses" in refusal(
+        capsys, "run", "--pairs", "--step", "2", "--out", "a.jsonl"
+    )
+
+
+def test_a_pair_of_episodes_shares_the_prompt_and_has_no_branches():
+    def episode(reward, *texts, after=0):
+        turns = [{"after": None, "given": [], "message": {"role": "assistant", "content": "call"}}]
+        given = [{"role": "tool", "content": "2"}]
+        turns += [{"after": after, "given": given, "message": {"role": "assistant", "content": text}} for text in texts]
+        return stored("rows.jsonl:1", "1+1", 0, "scored", set="rows", turns=turns, reward=reward, response=texts[0])
+
+    episodes = [episode(1, "2"), episode(0, "3"), episode(9, "left", "right")]
+    write_run({("eval", 0): episodes}, [{"question": "1+1", "answer": "2"}], chat_template=True, system_prompt="S")
+    (pair,) = exported("--pairs", "--kind", "eval")
+    texts = [[message["content"] for message in pair[column]] for column in ("prompt", "chosen", "rejected")]
+    assert texts == [["S", "1+1"], ["call", "2", "2"], ["call", "2", "3"]]

@@ -57,11 +57,16 @@ class DataRows:
                 firsts.setdefault(hash((name, problem.text, problem.source)), place)
 
 
+def is_finished(row: StoredSample) -> bool:
+    """Return whether a response has ended by itself, and has a score."""
+    return row.reward is not None and row.ending == Ending.ANSWER and bool(row.response)
+
+
 def best_responses(rows: Iterable[StoredSample], count: int) -> list[StoredSample]:
     """Return up to `count` distinct, finished responses to each prompt: by reward, and the later ones among equals."""
     kept = defaultdict[tuple[bool, str, str], list[StoredSample]](list)
     for row in rows:
-        if row.reward is not None and row.ending == Ending.ANSWER and row.response:
+        if is_finished(row):
             best = kept[row.kind == "eval", row.set, row.prompt_id]
             ranked = sorted([row, *best], key=lambda sample: -(sample.reward or 0))
             distinct: dict[str, StoredSample] = {}
@@ -76,11 +81,11 @@ def demonstrations(rows: Sequence[StoredSample], config: Config) -> Iterator[dic
     data_rows, tasks = DataRows(config), config.of_tasks
     for row in rows:
         prompt = data_rows.prompt_of(row)
-        for columns in _demonstrations_of(row, prompt, tasks[prompt.task].data):
+        for columns in demonstrations_of(row, prompt, tasks[prompt.task].data):
             yield {"id": prompt.row_id or prompt.id, **columns, "templated": True}
 
 
-def _demonstrations_of(row: StoredSample, prompt: Prompt, data: DataConfig) -> Iterator[dict[str, Any]]:
+def demonstrations_of(row: StoredSample, prompt: Prompt, data: DataConfig) -> Iterator[dict[str, Any]]:
     asked = chat_of(data, prompt.text, prompt.turns, prompt.fields, prompt.images)
     if not data.chat_template:
         if row.turns and len(row.turns) > 1:
@@ -88,7 +93,8 @@ def _demonstrations_of(row: StoredSample, prompt: Prompt, data: DataConfig) -> I
                 f"{row.prompt_id} is an episode without a chat template, so sft couldn't tell the policy's words from "
                 "the environment's; sample with data.chat_template=true"
             )
-        yield {"prompt": "\n".join(turn["content"] for turn in asked), "completion": row.response}
+        text = "\n".join(turn["content"] for turn in asked)
+        yield {"prompt": f"{text}\n" if prompt.prefill else text, "completion": row.response}
         return
     turns = row.turns or [{"after": None, "given": [], "message": {"role": "assistant", "content": row.response}}]
     for messages, tools in _conversations(turns, asked):
