@@ -13,6 +13,7 @@ PROMPTS = ("prompt", "question", "problem", "instruction", "query", "input")
 RESPONSES = ("completion", "output", "response")  # written to be imitated, unlike a ground truth
 SOLUTIONS = ("solution", "answer")
 ROWS_PER_STEP = {"GPUs": 64, "CPUs": 8}
+FEWEST_STEPS = 8  # of an epoch, which leaves out the rows that are too few for another step
 TEXT = """\
 # {out}: for the model {model} and the {noun} of {data}, on {machine}.
 #   megarl doctor {quoted}       what won't work on this machine
@@ -82,7 +83,8 @@ def offline_job(data: str, row: Row, job: str | None, has_ground_truth: bool) ->
 
 
 def _demonstrations(row: Row, responses: tuple[str, ...]) -> Offline | None:
-    if column := next((name for name in (*CONVERSATIONS, *PROMPTS, "chosen") if _is_finished(row, name)), None):
+    others = [name for name in row if name not in (*PROMPTS, *RESPONSES, "rejected")]  # a prompt may end with a prefill
+    if column := next((name for name in (*CONVERSATIONS, *others) if _is_finished(row, name)), None):
         return Offline("sft", "conversations", {"prompt_key": column, "answer_key": column})
     prompt, response = _first_filled(row, (*PROMPTS, *CONVERSATIONS)), _first_filled(row, responses)
     if prompt and response:
@@ -103,6 +105,6 @@ def _is_finished(row: Row, column: str) -> bool:
     try:
         roles = [turn["role"] for turn in messages_in("", row, column, "")]
     except UserError:  # such as an image among a message's parts, which data.images takes out first
-        messages = value_of(row, column)
+        messages = value_of(row, column) if isinstance(value_of(row, column), list) else []
         roles = [message.get("role") for message in messages if isinstance(message, dict)]
     return len(roles) > 1 and roles[-1] == "assistant"

@@ -27,6 +27,8 @@ ROWS = {
     ),
     "completions": ("sft", [{"prompt": "Hi", "completion": "Yes?"}], "Response: Yes?"),
     "alpaca": ("sft", [{"instruction": "Add.", "input": "6 and 7", "output": "13"}], "Add.\n6 and 7"),
+    "another column": ("sft", [{"dialogue": CHATS[0]["messages"], "rating": 5}], "Response: Sorry."),
+    "contexts": ("sft", [{"instruction": "When?", "context": "At dawn.", "response": "Dawn."}], "At dawn.\nWhen?"),
     "texts": ("sft", [{"text": "The ferry leaves at dawn.", "url": "none"}], "Text of rows.jsonl:1:\nThe ferry"),
     "pairs of texts": ("dpo", pairs_in("texts", 9), "Rejected:  No idea"),
     "pairs of whole texts": ("dpo", pairs_in("whole texts", 9), "Chosen:  Sorry"),
@@ -56,7 +58,8 @@ def test_init_writes_a_config_for_the_job_of_the_rows_and_doctor_passes_it(init,
     job, rows, shown = ROWS[kind]
     assert f"and megarl {job} " in init(rows)
     config = load_config("mine.yaml")
-    assert config.run.job == job and "lr" not in config.optim.model_fields_set and not config.data.has_templates
+    assert config.run.job == job and "lr" not in config.optim.model_fields_set
+    assert config.data.has_templates == (kind == "contexts")
     findings = check_config(config)
     assert findings["config"].message == f"megarl {job} would start"
     assert shown in findings["prompt 1"].message and f"data.train: {len(rows)} rows, 0 over" in findings["rows"].message
@@ -79,6 +82,10 @@ def test_job_overrules_what_the_rows_suggest(init, tmp_path):
     assert "megarl train" in init(CHATS, job="train")
 
 
+def test_a_prompt_that_ends_with_a_prefill_is_no_demonstration(init):
+    assert "megarl train" in init([{"prompt": [user("A poem, please."), assistant("<think>")]}])
+
+
 def test_doctor_refuses_what_the_job_would_refuse(init):
     init(CHATS)
     with pytest.raises(UserError, match="demonstrations would be dropped.* data.max_sequence_tokens"):
@@ -91,7 +98,7 @@ def test_plan_shards_a_large_model_without_engines_and_init_writes_its_first_lin
     sizes = {"hidden_size": 5120, "intermediate_size": 25600, "num_hidden_layers": 64, "vocab_size": 151936}
     sizes |= {"num_attention_heads": 64, "num_key_value_heads": 8, "head_dim": 128}
     (folder / "config.json").write_text(json.dumps(json.loads((folder / "config.json").read_text()) | sizes))
-    init(pairs_in("messages", 64), gpus=16, model=str(folder))
+    init(pairs_in("messages", 512), gpus=16, model=str(folder))
 
     def planned(*arguments):
         main(["plan", "mine.yaml", "--gpus", "16", "--json", *arguments])
