@@ -23,7 +23,6 @@ RULES = [  # each level of the first factor, with each of the second
     {"recipe": ["distillation", "dpo"], "kl": ["moving_reference"]},
     {"recipe": ["distillation", "self_distillation"], "sampling": ["truncated", "masked"]},
     {"recipe": ["critic"], "kl": ["in_rewards"]},
-    {"recipe": ["sft"], "data": ["no_answers"]},
     {"recipe": ["sft"], "tasks": ["several"]},
     {"teacher": ["served"], "sampling": ["temperature"]},
     {"kl": ["in_rewards"], "sampling": ["truncated", "masked"]},
@@ -58,6 +57,7 @@ UNDECIDABLE = {
 
 # Besides contradictions within a config, these refusals have other variants drawn: a pattern -> when it is right.
 OF_VARIANTS = {
+    "has no written response": lambda settings: settings.get("+command") == "sft" and "data.answer_key" in settings,
     "a text has no place for them": lambda settings: "data.text_key" in settings,
     "gives an advantage to each token": lambda settings: settings["recipe"] in ("gspo", "gmpo"),
     "would ignore them": lambda settings: settings["recipe.advantage"] != "user_code:of_tokens",

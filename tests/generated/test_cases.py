@@ -91,12 +91,18 @@ WITH_STATE = [
     "hook=resampling,advantage=scoring,kl=tracked,layout=DP,recipe=resample,staleness=drain,seed=1",
     "hook=given,environment=with_state,layout=PP,updates=mini_batches,interruption=SIGKILL_in_update,seed=2",
     "hook=under_original,advantage=scoring,layout=CP,correction=rejection,interruption=SIGTERM_in_update,seed=3",
-    "hook=under_original,recipe=sft,seed=4",  # sft calls no hook
+    "hook=under_original,recipe=sft,seed=2",  # sft calls no hook
 ]
 SAMPLE += [
     pytest.param(f"callbacks=own,objective=with_state,{levels}", marks=pytest.mark.full, id=f"hook and state {i}")
     for i, levels in enumerate(WITH_STATE)
 ]
+OFFLINE = {  # the seeds draw these variants
+    "dpo with LoRA": "layout=DP,lora=on,evaluation=plain,interruption=SIGKILL_in_update,seed=1",
+    "dpo with a reference": "layout=PP,teacher=alike,updates=mini_batches,evaluation=plain,seed=0",
+    "sft on texts": "evaluation=plain,seed=4",
+}
+SAMPLE += [pytest.param(f"recipe=sft,{levels}", marks=pytest.mark.full, id=name) for name, levels in OFFLINE.items()]
 SELF_DISTILLED = [
     "recipe=self_distillation,layout=TP,lora=on,staleness=drain,interruption=SIGKILL_in_update,seed=1",
     "teacher_prompt=function,teacher=served,kl=in_loss,layout=DP,environment=rewarded,interruption=SIGTERM_in_update,"

@@ -17,7 +17,7 @@ What a run must set and keep:
   Adam's first moments, and the replay goes on from each checkpoint: the more there are, the tighter the comparison.
   Some choice of experts is always within bf16's rounding, so a small error of a MoE run is only reported as unchecked,
   unless its model uses all experts or the learner follows the engine's routes.
-- For `megarl sft`, which records no samples: data in plain JSONL, JSON, CSV or Parquet files, with texts as answers.
+- For `megarl sft` and `dpo`, which record no samples: plain JSONL, JSON, CSV or Parquet files, with texts as answers.
 - With `learner.router_aux_loss`: one data-parallel rank, and a `learner.micro_batch_tokens` that holds a whole update.
 
 `comparison.py` says how tolerances and discontinuities are treated.

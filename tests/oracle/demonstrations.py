@@ -1,4 +1,7 @@
-"""What `megarl sft` trains on. It records no samples, so the rows, their order and their targets are derived here."""
+"""What sft and dpo train on. They record no samples, so the rows, their order and their targets are derived here.
+
+A row is a list of its responses: one, or the chosen and the rejected one.
+"""
 
 import random
 from fractions import Fraction
@@ -28,6 +31,14 @@ def as_sft(config) -> None:
     config.run.track_kl = config.learner.replay_routes = False
 
 
+def as_dpo(config) -> None:
+    """Make it the config of a run whose groups are a correct and a wrong response."""
+    as_sft(config)
+    vars(config.recipe).update(objective="dpo", dpo_beta=config.dpo.beta, label_smoothing=config.dpo.label_smoothing)
+    config.schedule.samples_per_prompt, config.schedule.reference_every = 2, 0
+    config.data.assistant_turns = "last"
+
+
 def _longest_turn(drawn: Drawn) -> int:
     return max(len([*tokens]) for is_trained, tokens in groupby(drawn.own) if is_trained)
 
@@ -35,8 +46,10 @@ def _longest_turn(drawn: Drawn) -> int:
 class Demonstrations:
     def __init__(self, config, prompts: Prompts, first_step: int) -> None:
         self._config, self._prompts, self._first_step = config, prompts, first_step
+        data, is_dpo = config.data, config.recipe.objective == "dpo"
+        self._response_keys = [data.chosen_key, data.rejected_key] if is_dpo else [data.answer_key]
 
-    def at_step(self, step: int) -> list[Drawn]:
+    def at_step(self, step: int) -> list[list[Drawn]]:
         """Each source has its own epochs, each a shuffle without the rows that are too few for another step."""
         seed, count = self._config.run.seed, self._config.schedule.prompts_per_step
         shares = [Fraction(share).limit_denominator() for _, share in self._sources]
@@ -58,22 +71,20 @@ class Demonstrations:
         return shuffled(chosen, seed, "mixture", step) if len(exact) > 1 else chosen
 
     @cached_property
-    def held_out(self) -> list[Drawn]:
+    def held_out(self) -> list[list[Drawn]]:
         data = self._config.data
         return self._fitting(data.validation, data.eval_split, data.eval_limit)
 
     @cached_property
-    def _sources(self) -> list[tuple[list[Drawn], float]]:
+    def _sources(self) -> list[tuple[list[list[Drawn]], float]]:
         data, shares = self._config.data, sources_of(self._config.data)
         return [(self._fitting(source, data.train_split, data.train_limit), share) for source, share in shares.items()]
 
-    def _fitting(self, source: str, split: str, limit: int | None) -> list[Drawn]:
+    def _fitting(self, source: str, split: str, limit: int | None) -> list[list[Drawn]]:
         config, rows = self._config, rows_in(source, split)[:limit]
-        if getattr(config.run, "job", "") == "dpo":
-            raise Unreplayable("pairs are not replayed; tests/test_dpo.py compares dpo with transformers")
         if rows and (text_key := getattr(config.data, "text_key", None)):
-            return [self._of_text(row[text_key]) for row in rows]
-        if not rows or any(not isinstance(row.get(config.data.answer_key), str) for row in rows):
+            return [[self._of_text(row[text_key])] for row in rows]
+        if not rows or any(not isinstance(row.get(key), str) for row in rows for key in self._response_keys):
             raise Unreplayable(f"{source} is no plain local file whose answers are texts")
         rows = [row for row in rows if row[config.data.prompt_key] != "Total"]  # a spreadsheet's last row is no problem
         limits = getattr(config.data, "sft_limits", None) or ()  # a limit that isn't listed holds if it is no default
@@ -81,7 +92,8 @@ class Demonstrations:
         prompt = inf if prompt == DEFAULT_LIMIT and "prompt" not in limits else prompt
         response = inf if response == DEFAULT_LIMIT and "response" not in limits else response
         rows = [row for row in rows if len(self._prompts.encoded(row)) <= prompt]
-        return [one for one in map(self._drawn, rows) if _longest_turn(one) <= response]
+        groups = ([self._drawn(row, key) for key in self._response_keys] for row in rows)
+        return [group for group in groups if max(map(_longest_turn, group)) <= response]
 
     def _of_text(self, text: str) -> Drawn:
         tokenizer = self._prompts.tokenizer
@@ -92,9 +104,9 @@ class Demonstrations:
         count = len(whole) - 1
         return Drawn(f"the text {text!r}", 0, whole, whole[1:], [True] * count, [0.0] * count, [], **verdict)
 
-    def _drawn(self, row: dict) -> Drawn:
+    def _drawn(self, row: dict, key: str) -> Drawn:
         data, prompts = self._config.data, self._prompts
-        answer, prompt = row[data.answer_key], prompts.encoded(row)
+        answer, prompt = row[key], prompts.encoded(row)
         earlier = []  # the places of the tokens of earlier turns that are trained
         if data.chat_template:
             start, whole = self._turn(row, answer)
@@ -109,7 +121,8 @@ class Demonstrations:
             start, whole = len(prompt), [*prompt, *said, prompts.tokenizer.eos_token_id]
         places = range(min([start, *earlier]), len(whole))
         trained = [place >= start or place in earlier for place in places]
-        verdict = {"reward": 1.0, "correct": True, "valid": True, "truncated": False, "images": prompts.images_of(row)}
+        verdict = {"reward": 1.0, "valid": True, "truncated": False, "images": prompts.images_of(row)}
+        verdict["correct"] = key == self._response_keys[0]
         return Drawn(
             f"the row of {answer!r}", 0, whole, whole[places[0] :], trained, [0.0] * len(places), [], **verdict
         )

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import numpy as np
 import yaml
 
-from oracle.demonstrations import Demonstrations, as_sft
+from oracle.demonstrations import Demonstrations, as_dpo, as_sft
 from oracle.drawn import IMAGE, Drawn
 from oracle.failures import NO_VERDICT, check_failures
 from oracle.prompts import Prompts, stable_hash
@@ -53,8 +53,10 @@ class Run:
         self.config.recipe.score_centering = values["recipe"].get("score_centering", False)
         self._journal = lru_cache(1)(self._read_journal)
         self.demonstrations = None
-        if json.loads((folder / "inputs.json").read_text()).get("command") in ("sft", "dpo"):
-            as_sft(self.config)
+        command = json.loads((folder / "inputs.json").read_text()).get("command")
+        self.has_pairs = command == "dpo"
+        if command in ("sft", "dpo"):
+            (as_dpo if self.has_pairs else as_sft)(self.config)
             self.demonstrations = Demonstrations(self.config, self._prompts, origin.get("order_from_step", 0))
 
     def stages(self, end: int | None = None) -> list[tuple[Run, range]]:
@@ -67,7 +69,7 @@ class Run:
         if step not in self.metrics:
             raise Inconsistent("it has no metrics")
         if self.demonstrations:
-            return [[one] for one in self.demonstrations.at_step(step)]
+            return self.demonstrations.at_step(step)
         groups = self.groups(step)
         check_failures(groups, self.added(step))
         return [[self.drawn(step, row) for row in rows] for rows in groups]

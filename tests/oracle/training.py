@@ -73,7 +73,7 @@ class Stage:
             self.critic = (earlier and earlier.critic) or Trainable(self.network, config, precision, is_critic=True)
         self.head_start = config.critic.head_start_steps if self.critic else 0
         self.teacher, self.reference = self.network, None
-        if self.r.kl_coef or config.run.track_kl:
+        if self.r.kl_coef or config.run.track_kl or run.has_pairs:
             self.teacher = network_in(model_folder(run.reference or config.model.path))
             goes_on = earlier and config.schedule.reference_every and earlier.config.schedule.reference_every
             self.reference = (goes_on and earlier.reference) or precision.frozen(self.teacher.weights)
@@ -107,14 +107,25 @@ class Stage:
         trace.weights = self.versions[step + 1] = self.policy.snapshot()
         self.versions.pop(step - config.schedule.max_staleness, None)
         if "validation/loss" in recorded:
-            losses = -self._scores(
-                self._run(trace.weights, MiniBatch(self.run.demonstrations.held_out, [])), trace.weights
-            )[0]
+            losses = self._held_out_losses(trace.weights)
             trace.metrics["validation/loss"] = Estimate(float(losses.mean()), losses.double() / len(losses))
         trace.adapters = self.policy.adapters()
         if self.reference and config.schedule.reference_every and (step + 1) % config.schedule.reference_every == 0:
             self.teacher, self.reference = self.network, trace.weights
         return trace
+
+    @torch.no_grad()
+    def _held_out_losses(self, weights: Weights) -> Tensor:
+        """Of each target token, or of each pair."""
+        batch = MiniBatch([drawn for row in self.run.demonstrations.held_out for drawn in row], [])
+        logprobs = self._scores(self._run(weights, batch), weights)[0]
+        if not self.run.has_pairs:
+            return -logprobs
+        reference = torch.tensor(self._reference_logprobs(batch), dtype=torch.float64)
+        ratios = (logprobs.double() - reference).split([sum(drawn.own) for drawn in batch.drawn])
+        chosen, rejected = torch.stack([ratio.sum() for ratio in ratios]).view(-1, 2).T
+        margin, smoothing = self.r.dpo_beta * (chosen - rejected), self.r.label_smoothing
+        return -(1 - smoothing) * margin.sigmoid().log() - smoothing * (-margin).sigmoid().log()
 
     def _restart(self, step: int, updates: int) -> None:
         """From the step's checkpoint, if it has one: in bf16, a replay would soon drift away from the run."""
@@ -153,6 +164,8 @@ class Stage:
             batch.routes = run.routes if self.config.learner.replay_routes else None
             logprobs, entropies = self._scores(run, weights)
             refs = self._reference_logprobs(batch) if self.reference else [0.0] * len(logprobs)
+            if self.run.has_pairs:  # the reference takes the old policy's place
+                logprobs = torch.tensor(refs, dtype=torch.float64)
             values = self._values(batch)[0].tolist() if self.critic else [0.0] * len(logprobs)
             tokens = [token for response in batch.responses for token in response.tokens]
             for token, *given in zip(tokens, logprobs.tolist(), entropies.tolist(), refs, values, strict=True):
@@ -240,7 +253,7 @@ class Stage:
             gradient = self.policy.step(surrogate + self._balance(run, batch), lr, o.grad_clip)
         self.trace.exact["optim/lr"] = lr
         measured = {"optim/loss": value, "optim/grad_norm": Estimate(float(gradient.norm()), gradient)}
-        if self.reference:
+        if self.reference and not self.run.has_pairs:
             taught = [t for x in responses if not x.added for t in x.tokens if t.has_teacher]
             gaps = scores.new_tensor([t.ref - t.logp.value for t in taught])
             k3 = gaps.clamp(max=20).expm1() - gaps.clamp(max=20)
