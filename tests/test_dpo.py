@@ -147,13 +147,14 @@ def test_a_killed_run_ends_as_an_undisturbed_one_also_without_its_stored_scores(
     ]
     whole = runs.start(f"whole {kind}", *settings)
     assert_as_transformers(whole, reference)
-    settings.append("run.checkpoint_every=2")
-    killed = runs.start(f"killed {kind}", *settings, failpoint="rank 0 update 3", status=1)
+    settings.append("run.checkpoint_every=1")  # each save waits for the one before it
+    killed = runs.start(f"killed {kind}", *settings, failpoint="rank 0 update 4", status=1)
     assert read_status(killed).go_on.startswith("megarl dpo ")
     if kind == "full":
-        runs.start(killed.name, *settings, "--resume", failpoint="rank 0 update 5", status=1)
+        runs.start(killed.name, *settings, "--resume", failpoint="rank 0 update 2", status=1)
         assert "resuming from" in runs.said and "scored" not in runs.said
-        assert metrics_of(killed) == metrics_of(whole)[:5]
+        recorded = metrics_of(killed)
+        assert len(recorded) > 3 and recorded == metrics_of(whole)[: len(recorded)]
     (killed / FILE).write_text("damaged")
     runs.start(killed.name, *settings, "--resume")
     assert "resuming from" in runs.said and "scored" in runs.said

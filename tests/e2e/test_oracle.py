@@ -323,7 +323,7 @@ def test_runs_write_exactly_the_documented_metrics_but_for_those_of_gpus(run_of)
     # test_dpo.py has these.
     of_pairs = ("margin", "accuracy", "chosen_reward", "rejected_reward")
     elsewhere |= {f"{group}/{name}" for group in ("dpo", "validation") for name in of_pairs}
-    elsewhere |= {"validation/likelihood_accuracy", "validation/pairs"}
+    elsewhere |= {"validation/likelihood_accuracy", "validation/pairs", "time/reference"}
     # Only with missing verdicts, as in report/test_missing_verdicts.py.
     elsewhere |= {
         f"eval/{of_set}{name}@K/{end}"

@@ -34,7 +34,7 @@ SHARED = (
 )
 IMPORTS = {  # besides their main modules, what such processes import as they go
     "command": (*SHARED, "megarl.evaluate"),
-    "rank": ("megarl.learner", *SHARED, "megarl.train", "megarl.sft", "torch.utils.tensorboard"),
+    "rank": ("megarl.learner", *SHARED, "megarl.train", "megarl.sft", "megarl.dpo", "torch.utils.tensorboard"),
     "parser": ("megarl.rollout.multi_turn.vllm_requests", "megarl.rollout.multi_turn.vllm_replies"),
     "engine": (
         "megarl.rollout.engines.worker",
