@@ -97,7 +97,7 @@ def _probe(results: Results) -> list[str]:
     """Say what entropy and KL were measured on, if they were."""
     if all(results.scores("entropy", recipe) is None for recipe in results.runs):
         return []
-    from megarl.learner.checks.agreement import PROBE_GROUPS  # imports Megatron
+    from megarl.learner.checks.evaluation_probe import PROBE_GROUPS  # imports Megatron
 
     return [
         f"Entropy (of the whole distribution) and KL are measured on the held-out samples of the first "

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from megarl.config import parse_config
-from megarl.learner.checks.agreement import _first_samples_of_engines
 from megarl.learner.checks.mismatch_limits import Mismatch, MismatchError
+from megarl.learner.checks.probe_samples import _first_samples_of_engines
 from megarl.learner.checks.sampler_check import BETS, Z_LIMIT, Draws, surprisal_cap
 from megarl.loop.guard import BiasedSampler, EngineGuard
 from megarl.types import Rollout, Sample, SampleGroup

@@ -95,7 +95,7 @@ def script_ranks(sink: socket.socket) -> None:
         finally:
             dist.send, dist.broadcast, dist.send_object_list, dist.broadcast_object_list = real
 
-    cluster.train.scatter = sys.modules["megarl.learner.checks.agreement"].scatter = scatter_to_all
+    cluster.train.scatter = sys.modules["megarl.learner.checks.differences"].scatter = scatter_to_all
 
 
 def measure(responses: int) -> dict[str, float]:

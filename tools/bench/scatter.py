@@ -21,7 +21,7 @@ from megarl.batch import Credit
 from megarl.batches.batching import RankBatch, Rules, Update, make_plan
 from megarl.batches.samples import SelectedSamples
 from megarl.config import parse_config
-from megarl.learner.checks.agreement import step_mismatch_metrics
+from megarl.learner.checks.step_mismatch import step_mismatch_metrics
 from megarl.learner.mesh import Mesh
 from megarl.monitoring.metrics import update_metrics
 from megarl.types import Prompt, Sample, SampleGroup

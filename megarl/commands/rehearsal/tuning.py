@@ -13,7 +13,7 @@ from megarl.commands.rehearsal.diagnosis import RehearsalFailed
 from megarl.commands.rehearsal.trainer import NoStop, worst_case
 from megarl.config import Config
 from megarl.data.chat.tokenizer import policy_tokenizer
-from megarl.learner.checks.agreement import probe_policy
+from megarl.learner.checks.evaluation_probe import probe_policy
 from megarl.learner.checks.mismatch_limits import MismatchError
 from megarl.learner.learner import Learner
 from megarl.loop.job import Job

@@ -1,4 +1,4 @@
-"""Check the policy's whole backward pass by finite differences, and run layer_check.py and reduction_check.py.
+"""Check the policy's whole backward pass by finite differences, and run the checks of layers and of sums.
 
 Each group of parameters is stepped along its computed gradient, in both directions. A right gradient predicts the
 change of the loss, so the ratio of the two is 1. That finds a wrong scale anywhere, but only gross errors of direction.
@@ -22,9 +22,10 @@ from torch import Tensor
 from megarl.algorithms.loss import is_per_token
 from megarl.batch import build_demonstration_batch
 from megarl.batches.batching import RankMinibatch
+from megarl.learner.checks.known_sum_check import known_sum_errors
 from megarl.learner.checks.layer_check import Error, embedding_errors, layer_errors
 from megarl.learner.checks.parameter_groups import ParameterGroup, dithered, owned_shards, parameter_groups
-from megarl.learner.checks.reduction_check import joint_gradient_errors, known_sum_errors
+from megarl.learner.checks.reduction_check import joint_gradient_errors
 from megarl.learner.learner import Learner
 from megarl.learner.modules.routing import Routes
 from megarl.learner.weights import global_name

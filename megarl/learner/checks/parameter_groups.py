@@ -1,5 +1,6 @@
 """Groups of a model's parameters that the gradient check steps along their gradient, and restores."""
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -147,6 +148,15 @@ def owned_shards(model: Trainable, mesh: Mesh) -> Iterator[tuple[str, Tensor, li
             pieces = [slice(first, min(first + size, owned.stop)) for first in range(owned.start, owned.stop, size)]
             weight, gradient = param.data.view(-1), param.main_grad.view(-1)  # type: ignore[attr-defined]
             yield name, param, [_Shard(weight[piece], gradient[piece], piece.start, is_counted) for piece in pieces]
+
+
+def is_expert(param: Tensor) -> bool:
+    return not getattr(param, "allreduce", True)
+
+
+def role_of(name: str) -> str:
+    """Return a parameter's name without its chunk, and without the numbers of its layer and its expert."""
+    return re.sub(r"\b\d+\b|(?<=weight)\d+|(?<=bias)\d+", "*", name.replace("/", ".").split(".", 2)[2])
 
 
 def kind_of(name: str, param: Tensor) -> str:
