@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -31,17 +31,23 @@ CROWDED_BYTES = 8 * GIB  # with less free memory, an engine may lack room for it
 SYNC_RETRIES = 1  # how many times a failed weight sync is repeated
 
 
-def raise_error(error: Exception) -> NoReturn:
-    raise error
-
-
 class Placement(ABC):
     """Coordinates weight syncs and the use of GPU memory between the learner and the engines.
 
     Every method is collective: all ranks must call it. Only rank 0 has the pool of engines.
     """
 
-    def __init__(self, config: Config, mesh: Mesh, manifest: Manifest, log: RunLog, pool: RolloutPool | None) -> None:
+    def __init__(
+        self,
+        config: Config,
+        mesh: Mesh,
+        manifest: Manifest,
+        log: RunLog,
+        pool: RolloutPool | None,
+        on_error: Callable[[Exception], None],
+        abandon: Callable[[], None],
+    ) -> None:
+        """After an error of the engines that `on_error` doesn't raise, all ranks call `abandon` to set stop_engines."""
         self.config = config
         self._mesh = mesh
         self._log = log
@@ -52,9 +58,8 @@ class Placement(ABC):
         self._has_expert_adapters = any(map(is_of_expert, manifest.adapted))
         self.version = 0  # the weight version of the last sync
         self.stop_engines: Callable[[], None] | None = None  # set when an unfinished rollout is abandoned
-        # After an error of the engines that `on_error` doesn't raise, all ranks call `abandon` to set stop_engines.
-        self.on_error: Callable[[Exception], None] = raise_error
-        self.abandon: Callable[[], None] = lambda: None
+        self.on_error = on_error
+        self.abandon = abandon
         self._wake_check = WakeCheck(mesh.rank, mesh.device)
 
     @abstractmethod

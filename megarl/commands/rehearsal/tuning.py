@@ -32,6 +32,7 @@ from megarl.planner.speed_settings import (
 )
 from megarl.rollout.controller import RolloutController, SamplingTask
 from megarl.rollout.engines.adapters import policy_manifest
+from megarl.rollout.hooks import RolloutHooks
 from megarl.rollout.probes import choose_probe_prompts, generate_probe
 from megarl.rollout.sampler import training_sampling
 from megarl.rollout.source import RolloutSource
@@ -111,8 +112,8 @@ class Trial(RolloutSource):
         if job.mesh.broadcast(self._began > deadline):
             raise RehearsalFailed(OUT_OF_TIME)
         manifest = policy_manifest(config, learner.arch)
-        super().__init__(config, job.mesh, job.data, policy_tokenizer(config.model), manifest, job.log)
-        self.on_error, self.should_stop = self._errors.append, lambda: bool(self._failure())
+        hooks = RolloutHooks(should_stop=lambda: bool(self._failure()), on_error=self._errors.append)
+        super().__init__(config, job.mesh, job.data, policy_tokenizer(config.model), manifest, job.log, hooks=hooks)
 
     def measure(self, token_limit: int | None, later_trials: int) -> Measurement:
         """Time a step's responses, up to this limit. None: up to the highest that leaves time for the later trials.
