@@ -15,17 +15,20 @@ import time
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
-from update import ONE_RANK, samples
 
-from megarl.batch import Batch
-from megarl.config import load_config
+from megarl.batch import Batch, build_demonstration_batch
+from megarl.config import Config, load_config
+from megarl.data.chat.tokenizer import load_tokenizer
+from megarl.data.prompts import load_prompts
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
 from megarl.monitoring.metrics import update_metrics
 
+ONE_RANK = ["learner.world_size=1", "learner.tensor_model_parallel_size=1", "learner.pipeline_model_parallel_size=1"]
 TIS: dict[str, Any] = {"mismatch": "token_tis"}
 VARIANTS: dict[
     str, tuple[dict[str, Any], bool]
@@ -36,6 +39,21 @@ VARIANTS: dict[
     "score centering": ({"score_centering": True}, True),
     "token_tis and score centering": (TIS | {"score_centering": True}, True),
 }
+
+
+def samples(config: Config, prompts: int, count: int, vocabulary: int) -> Batch:
+    """Return a batch with `count` random responses to each of the first `prompts` prompts."""
+    rng = np.random.default_rng(0)
+    asked = load_prompts(config.data, "train", load_tokenizer(config.model.path)).prompts[:prompts]
+    most = config.rollout.max_response_tokens
+    pairs = [
+        (prompt.token_ids, rng.integers(2, vocabulary, rng.integers(most // 4, most + 1)))
+        for prompt in asked
+        for _ in range(count)
+    ]
+    batch = build_demonstration_batch(pairs)
+    batch.prompt_index = torch.arange(len(batch)) // count
+    return batch
 
 
 def main() -> None:
