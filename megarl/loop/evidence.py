@@ -12,7 +12,8 @@ from pathlib import Path
 from megarl.batches.batching import Update
 from megarl.learner.checks.mismatch_limits import MismatchError
 from megarl.learner.trainable import Diverged
-from megarl.loop.job import QUICK_WRITE_SECONDS, Job
+from megarl.loop.checkpoint_schedule import QUICK_WRITE_SECONDS
+from megarl.loop.job import Job
 from megarl.models.storage.find_checkpoint import latest_checkpoint, step_of
 from megarl.monitoring.alarms import Spike
 from megarl.monitoring.baseline import MOVEMENT, WINDOW

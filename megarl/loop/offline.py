@@ -15,6 +15,7 @@ from megarl.learner.checks.memory_trial import proven_micro_batch
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.scatter import scatter
+from megarl.loop.disk_check import check_disk
 from megarl.loop.job import Job
 from megarl.loop.self_check import check_learner
 from megarl.models.family import read_hf_config
@@ -72,7 +73,7 @@ def run_steps(
         objective = make_objective(job, learner)
         at_start = objective.prepare(train, held_out)
         job.restore(learner)
-        job.check_disk(learner)
+        check_disk(job, learner)
         check_learner(job, learner, on_any_device=is_rehearsal)
 
         def validate() -> Metrics:

@@ -75,7 +75,7 @@ def test_the_longest_sequence_has_a_recurrent_state_for_each_draft():
 
 
 def test_the_start_of_a_run_warns_of_the_disk_by_the_plans_estimate(monkeypatch, tmp_path):
-    from megarl.loop.job import Job
+    from megarl.loop.disk_check import check_disk
 
     config, arch, _ = shipped("qwen3_235b_a22b", "run.export_every=10")
     planned = disk_gib(config, arch, Lengths.assumed(config), 300)
@@ -84,8 +84,8 @@ def test_the_start_of_a_run_warns_of_the_disk_by_the_plans_estimate(monkeypatch,
     job.store.size_of.return_value = planned_sizes(config, arch).checkpoint
     for spare_gib, warnings in ((1, 0), (-1, 1)):
         free = (sum(planned.values()) + spare_gib) * GIB
-        monkeypatch.setattr("megarl.loop.job.free_bytes", lambda folder, free=free: free)
-        Job.check_disk(job, MagicMock(arch=arch))
+        monkeypatch.setattr("megarl.loop.disk_check.free_bytes", lambda folder, free=free: free)
+        check_disk(job, MagicMock(arch=arch))
         assert job.log.say.call_count == warnings
     assert all(f"{use} {gib:,.1f}" in job.log.say.call_args.args[0] for use, gib in planned.items())
 

@@ -7,7 +7,7 @@ import pytest
 
 from megarl.commands.report.status import read_status
 from megarl.config import dump_config, load_config
-from megarl.loop.job import Job
+from megarl.loop.checkpoint_schedule import CheckpointSchedule
 from megarl.run.metrics_file import trained_steps
 
 START = {"step": 4, "eval/prompts": 8, "eval/avg@8": 0.9}
@@ -28,11 +28,7 @@ def test_a_stage_that_is_stopped_before_its_first_step_is_not_dead(tmp_path):
 
 
 def test_a_stage_saves_its_best_step_although_it_began_better(tmp_path):
-    job = SimpleNamespace(
-        config=load_config("quickstart", [f"run.dir={tmp_path}", "run.keep_best=eval/avg@8"]),
-        mesh=SimpleNamespace(rank=0, broadcast=lambda value: value),
-        store=SimpleNamespace(folder=tmp_path),
-        log=SimpleNamespace(recorded=lambda: [START]),
-        **{"checkpoint": None, "start": 4, "_saved": 4, "done": 5},
-    )
-    assert Job._is_best(job, STEP)
+    config = load_config("quickstart", [f"run.dir={tmp_path}", "run.keep_best=eval/avg@8"])
+    mesh, store = SimpleNamespace(rank=0, broadcast=lambda value: value), SimpleNamespace(folder=tmp_path)
+    schedule = CheckpointSchedule(config.run, mesh, store, start=4, is_resumed=False)
+    assert schedule.is_best(5, STEP, SimpleNamespace(recorded=lambda: [START]))

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from megarl.config.run import RunConfig
-from megarl.loop.job import _warn_of_far_checkpoint
+from megarl.loop.checkpoint_schedule import warn_of_far_checkpoint
 from megarl.run.stopping import SAVING, Interrupted, Reason, Stop, Stopped, calm_while_stopping, job_end, write_seconds
 from megarl.runtime.messages.log import ADVICE, alarm, forget_messages, reworded
 from megarl.runtime.storage.io_errors import StorageError
@@ -134,7 +134,7 @@ def test_a_file_lets_the_step_finish_and_ends_the_run_for_good(stop_with, tmp_pa
 def test_a_checkpoint_that_is_over_four_hours_away_is_announced_once(settings, away, capsys):
     forget_messages()
     for done in (2, 3):
-        _warn_of_far_checkpoint(
+        warn_of_far_checkpoint(
             RunConfig(**{"checkpoint_minutes": 0} | settings), done, {"time/step": 2000.0, "time/evaluate": 1400.0}
         )
     assert re.findall("checkpoint is (.*) away", capsys.readouterr().err) == ([away] if away else [])
