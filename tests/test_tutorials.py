@@ -22,12 +22,12 @@ from vllm_server import vllm_serve
 
 ROOT = Path(__file__).parents[1]
 pytestmark = [pytest.mark.full, pytest.mark.processes]
-NOT_RUN = ("needs a package index", "needs the hub")
+NOT_RUN = ("needs a package index", "needs the hub", "needs another tool")
 
 
 @pytest.fixture(autouse=True)
 def clone(tmp_path, monkeypatch):
-    for folder in ("examples/tool_use", "examples/sql_agent", "megarl/data/base_model"):
+    for folder in ("examples/tool_use", "examples/sql_agent", "examples/support", "megarl/data/base_model"):
         shutil.copytree(ROOT / folder, tmp_path / folder)
     command = forks.proxied([sys.executable, "-P", "-m", "megarl", "train"], os.environ)[:-1]
     (program := tmp_path / "bin/megarl").parent.mkdir()
@@ -102,6 +102,12 @@ def test_the_loop_between_two_runs_improves_the_model_and_its_card_tells_how():
     assert all(
         fact in card for fact in ("base_model: built-in", "raft.jsonl", "mixed.jsonl", f"{last['eval/avg@8']:.4}")
     )
+
+
+def test_pairs_teach_a_chat_model_a_rule_that_neither_its_chats_nor_lengths_show():
+    follow("chat_model")
+    first, *_, last = metrics_of(Path("runs/dpo"))
+    assert first["validation/likelihood_accuracy"] < 0.65 and last["validation/likelihood_accuracy"] > 0.85
 
 
 def test_an_own_algorithm_trains_and_two_seeds_do_not_tell_it_from_grpo():
