@@ -16,6 +16,7 @@ from megatron.core.distributed import DistributedDataParallel, param_and_grad_bu
 from megatron.core.optimizer import clip_grads
 from megatron.core.ssm.gated_delta_net import common, gdn
 from megatron.core.tensor_parallel import layers, random
+from megatron.core.transformer import multi_latent_attention
 from megatron.core.transformer.moe import moe_utils
 from megatron.core.utils import local_multi_tensor_l2_norm
 from torch import Tensor
@@ -104,6 +105,13 @@ def _kernel_or_torch(kernel: Any, in_torch: Callable[..., Any], *args: Any, **kw
     x = next(value for value in (*args, *kwargs.values()) if hasattr(value, "is_cuda"))
     fits = kernel is not None and uses_recurrent_kernels(x)
     return (kernel if fits else in_torch)(*args, **kwargs)
+
+
+def allow_latent_attention_without_transformer_engine() -> None:
+    """Megatron's MLA calls isinstance with a class of Transformer Engine, which is None without it. No tensor is an
+    instance of the empty tuple."""
+    if original(multi_latent_attention, "QuantizedTensor") is None:
+        patch(multi_latent_attention, "QuantizedTensor", ())
 
 
 def weak_gradient_hooks() -> AbstractContextManager[None]:

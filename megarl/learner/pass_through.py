@@ -20,7 +20,6 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 
 from megarl.config import LearnerConfig
-from megarl.learner.megatron_releases import validated
 from megarl.runtime.libraries.versions import described, installation
 from megarl.runtime.messages.log import ADVICE
 from megarl.runtime.messages.spelling import nearest
@@ -48,7 +47,7 @@ OWNED = {
             moe_router_group_topk moe_router_pre_softmax moe_router_score_function moe_router_enable_expert_bias
             moe_shared_expert_intermediate_size moe_shared_expert_gate moe_apply_probs_on_input""",
         "use the learner's own keys for the parallel layout": """
-            *_parallel_size *_parallel_sizes sequence_parallel hybrid_context_parallel *_num_weight_shards
+            *_parallel_size *_parallel_sizes sequence_parallel *_num_weight_shards
             *gtp_weight_remat_size pipeline_model_parallel_layout num_layers_in_* account_for_*
             microbatch_group_size_per_vp_stage""",
         "use model.precision and learner.fp8_recipe": """
@@ -98,7 +97,10 @@ def megatron_config(learner: LearnerConfig, key: str, own: dict[str, Any], subcl
     given = _fields(learner, key)
     _warn_of_unreviewed_defaults(subclass or CLASSES[key], frozenset(own | given))
     try:
-        return validated((subclass or CLASSES[key])(**own | given))
+        config = (subclass or CLASSES[key])(**own | given)
+        if key != "megatron":  # Megatron would check these two only when it builds DDP or the optimizer
+            config.validate()
+        return config
     except (AssertionError, ValueError) as error:
         if not given:
             raise

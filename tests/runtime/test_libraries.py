@@ -22,7 +22,7 @@ from megarl.runtime.processes import python_command, python_path
 from megarl.types import UserError
 
 ROOT = Path(__file__).parents[2]
-REFUSAL = "megatron-core 0.22.0 is not supported: megarl needs >=0.19,<0.22; install megatron-core 0.21.0"
+REFUSAL = "megatron-core 0.22.0 is not supported: megarl needs >=0.21,<0.22; install megatron-core 0.21.0"
 
 
 def distribution(folder, name, version, *lines):
@@ -66,8 +66,7 @@ def test_the_table_agrees_with_the_locks_and_the_bounds():
         ("torch", "2.9.1", "fails"),
         ("megatron-core", "0.21.0rc1+abc123", "ok"),
         ("megatron-core", "0.21.7", "ok"),
-        ("megatron-core", "0.19.2", "warning"),
-        ("megatron-core", "0.20.0rc0", "warning"),
+        ("megatron-core", "0.20.0rc0", "fails"),
         ("megatron-core", "0.22.0rc0", "fails"),
         ("megatron-core", "0.18.2", "fails"),
         ("vllm", "0.32.0+cpu", "ok"),

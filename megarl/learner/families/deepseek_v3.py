@@ -14,7 +14,7 @@ from torch import Tensor
 
 from megarl.config import LearnerConfig
 from megarl.learner.families.builder import Builder
-from megarl.learner.megatron_releases import allow_latent_attention_without_transformer_engine
+from megarl.learner.megatron_patches import allow_latent_attention_without_transformer_engine
 from megarl.learner.modules.layers import ReplicatedLinear, RMSNorm, RotaryAttention
 from megarl.learner.modules.packed import PackedSequences
 from megarl.models.families.deepseek_v3 import LATENT_EPS, DeepseekV3

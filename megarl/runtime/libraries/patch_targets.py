@@ -138,7 +138,7 @@ TARGETS = {
     "TEDotProductAttention.forward": megatron(
         "extensions.transformer_engine",
         "self, query, key, value, attention_mask, attn_mask_type, attention_bias, packed_seq_params, num_splits, "
-        "bf16_backward?",
+        "bf16_backward",
         (("TEDotProductAttention", "attn_mask_type=attn_mask_type.name"),),
     ),
     **{
@@ -174,7 +174,7 @@ TARGETS = {
     ),
     "TopKRouter._apply_aux_loss": megatron(
         "transformer.moe.router",
-        "self, probs, scores_for_aux_loss, routing_map, with_padding_mask, packed_seq_params?",
+        "self, probs, scores_for_aux_loss, routing_map, with_padding_mask, packed_seq_params",
         (("TopKRouter.routing", "self._apply_aux_loss("),),
     ),
     "TopKRouter.enable_expert_bias": megatron(
@@ -197,15 +197,15 @@ TARGETS = {
     ),
     "TEGroupedMLP._apply_bias": megatron(
         "transformer.moe.experts",
-        "self?, intermediate_parallel, bias_parallel, tokens_per_expert, permuted_probs",
+        "self, intermediate_parallel, bias_parallel, tokens_per_expert, permuted_probs",
         (("TEGroupedMLP", "self._apply_bias(output, output_bias, tokens_per_expert, permuted_probs)"),),
     ),
     "MoELayer.forward": megatron(
         "transformer.moe.moe_layer",
         uses=(
-            ("MoELayer.forward", "shared_experts_compute(hidden_states) OR shared_experts_compute(layer_input)"),
-            ("MoELayer.forward", "self.route(hidden_states, padding_mask) OR self.route(layer_input,"),
-            ("MoELayer.forward", "self.preprocess(hidden_states, probs, OR self.preprocess(layer_input, probs,"),
+            ("MoELayer.forward", "shared_experts_compute(layer_input)"),
+            ("MoELayer.forward", "self.route(layer_input,"),
+            ("MoELayer.forward", "self.preprocess(layer_input, probs,"),
             ("MoELayer.forward", "self.postprocess(output, shared_expert_output)"),
         ),
     ),
@@ -237,14 +237,10 @@ TARGETS = {
             ("MLASelfAttention.__init__", "self.linear_kv_down_proj = "),
         ),
     ),
-    "QuantizedTensor": megatron(
-        "transformer.multi_latent_attention", uses=(("", "isinstance(t, QuantizedTensor)"),), absent_in="<0.21"
-    ),
+    "QuantizedTensor": megatron("transformer.multi_latent_attention", uses=(("", "isinstance(t, QuantizedTensor)"),)),
     # Megatron: gated delta nets.
     "HAVE_FLA": megatron("ssm.gated_delta_net.common", uses=(("_GDNBase.__init__", "not HAVE_FLA"),)),
-    "l2norm": megatron(
-        "ssm.gated_delta_net.common", uses=(("_GDNBase", "l2norm(query_key.contiguous()) OR else l2norm"),)
-    ),
+    "l2norm": megatron("ssm.gated_delta_net.common", uses=(("_GDNBase", "else l2norm"),)),
     "causal_conv1d": megatron("ssm.gated_delta_net.gdn", uses=(("GatedDeltaNet", "causal_conv1d(x=qkv,"),)),
     "chunk_gated_delta_rule": megatron(
         "ssm.gated_delta_net.gdn",
@@ -258,9 +254,7 @@ TARGETS = {
     ),
     "GatedDeltaNet.gated_delta_rule": megatron(
         "ssm.gated_delta_net.gdn",
-        uses=(
-            ("GatedDeltaNet", "self.gated_delta_rule(query, key, value, g=g OR self.gated_delta_rule(**kernel_inputs"),
-        ),
+        uses=(("GatedDeltaNet", "self.gated_delta_rule(**kernel_inputs"),),
     ),
     "_GDNBase._resolve_cu_seqlens": megatron(
         "ssm.gated_delta_net.common",

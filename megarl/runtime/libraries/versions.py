@@ -30,7 +30,7 @@ class Library(NamedTuple):
 # The other releases that can work are untested.
 LIBRARIES = {
     "torch": Library("torch", "2.13.0", ">=2.10", current="2.14.0"),  # for F.grouped_mm
-    "megatron-core": Library("megatron.core", "0.21.0", ">=0.19,<0.22", current="0.21.0"),  # 0.18 lacks ssm.utils
+    "megatron-core": Library("megatron.core", "0.21.0", ">=0.21,<0.22", current="0.21.0"),
     "transformer-engine": Library("transformer_engine", "2.22.0", current="2.22.0"),  # Megatron adapts to its release
     "transformers": Library("transformers", "5.19.0", ">=5", current="5.27.1"),  # for TokenizersBackend
     # Weight sync assumes the weights' layouts in these releases' sources.
