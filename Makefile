@@ -14,7 +14,7 @@ PYTEST := $(VENV)/bin/python -m pytest -n $(WORKERS) --dist loadfile --no-loadsc
 UV     := $(VENV)/bin/uv -q --no-python-downloads
 TORCH  := $(shell grep '^torch==' requirements-cpu.lock)
 
-.PHONY: help env env-current test-current programs trl libraries containers s3-server quickstart test test-ci test-fast test-full test-faults test-gpu-emulated pairs soak case lint lock base-model study study-base study-chains study-confirmation study-regime bench bench-commands bench-step docs clean
+.PHONY: help env env-current test-current test-current-ci programs trl libraries containers s3-server quickstart test test-ci test-fast test-full test-faults test-gpu-emulated pairs soak case lint lock base-model study study-base study-chains study-confirmation study-regime bench bench-commands bench-step docs clean
 help:
 	@echo "make quickstart   set up, then train the built-in model on the built-in task (TP=2, CPU)"
 	@echo "make test-fast    set up, then run the tests that are quick and start no processes"
@@ -23,7 +23,8 @@ help:
 	@echo "make test-full    run all tests, in shards; leaves out what has passed and is unaffected since, unless RESUME=no"
 	@echo "                  SHARDS=a,b runs some of numerics, families, rollout, faults, gpu, launchers, configs, commands"
 	@echo "                  ARGS=--affected runs only what the latest commits can affect"
-	@echo "make test-current set up $(CURRENT) with the newest vLLM and Megatron, then run tests/current.txt there"
+	@echo "make test-current set up $(CURRENT) with the GPU lock's releases, then run tests/current.txt there"
+	@echo "make test-current-ci     run the part of test-current that CI runs on every commit"
 	@echo "make test-faults  cause every fault that megarl promises to survive, with a table of the results"
 	@echo "make test-gpu-emulated   run the learner in all layouts, and whole jobs with GPU engines, on emulated H100s"
 	@echo "make pairs        train generated configs until every valid pair of settings has run; goes on where it stopped"
@@ -67,7 +68,7 @@ $(READY): requirements-cpu.lock tests/requirements/emulated.lock pyproject.toml
 	@$(VENV)/bin/pip show -q vllm 2>/dev/null \
 		|| $(VENV)/$(INSTALL) $(or $(VLLM_WHEEL),--require-hashes -r $(VENV)/vllm.txt)
 	@$(VENV)/$(INSTALL) --upgrade --target $(VENV)/emulated-gpu -r tests/requirements/emulated.lock
-	@$(VENV)/$(INSTALL) --upgrade --target $(VENV)/torchvision $$(grep '^torchvision==' requirements-gpu.lock)
+	@$(VENV)/$(INSTALL) --upgrade --target $(VENV)/torchvision $$(grep -o 'torchvision==[0-9.]*' pyproject.toml)
 	@$(VENV)/$(INSTALL) --no-build-isolation -e .
 	@$(VENV)/bin/python -c 'import torch' \
 		|| { echo "torch doesn't load: install a build of $(TORCH:+cpu=) for this machine with $(VENV)/bin/pip, then make env"; exit 1; }
@@ -98,15 +99,16 @@ $(CURRENT)/.ready: tests/requirements/current.lock tests/requirements/current-em
 	@$(UV_INSTALL) --no-build-isolation -e .
 	@touch $@
 
-test-current: env-current $(VENV)/te-library/.ready $(CURRENT)/te-library/.ready
+test-current: env-current $(CURRENT)/te-library/.ready
 	@CI=true $(subst $(VENV),$(CURRENT),$(PYTEST)) --tier=current $(ARGS)
 
-# Transformer Engine's compiled library of each stack, with the CUDA libraries that its environment lacks (3 GB).
+# CI's part of test-current: the checks of the libraries' sources, and the emulated jobs that aren't marked `full`.
+test-current-ci: env-current
+	@CI=true $(subst $(VENV),$(CURRENT),$(PYTEST)) -m "not full" \
+		tests/gpu_lane/test_jobs.py tests/runtime/test_patches.py tests/learner/test_pass_through.py $(ARGS)
+
+# Transformer Engine's compiled library, with the cuBLAS that the install gives it.
 SOUND_CUBLAS = $(shell grep -o 'nvidia-cublas==[0-9.]*' megarl/runtime/libraries/known_defects.py)
-$(VENV)/te-library/.ready: requirements-gpu.lock | env
-	@$(VENV)/$(INSTALL) --upgrade --target $(@D) \
-		$$(grep -E '^(transformer-engine-cu13|nvidia-(cudnn-cu13|nccl-cu13|cuda-runtime|cuda-nvrtc))==' $<) $(SOUND_CUBLAS)
-	@touch $@
 $(CURRENT)/te-library/.ready: tests/requirements/current-emulated.lock $(CURRENT)/.ready
 	@$(VENV)/$(INSTALL) --upgrade --target $(@D) $$(sed -n 's/^transformer-engine==/transformer-engine-cu13==/p' $<) \
 		$(SOUND_CUBLAS)

@@ -40,8 +40,9 @@ LOAD_DRIVER = "import ctypes; ctypes.CDLL('libcuda.so.1')"
 LOAD_LIBRARY = """
 import ctypes, importlib.util, os, pathlib, torch
 folder = pathlib.Path(importlib.util.find_spec("transformer_engine").origin).parent
-for library in folder.parent.glob("nvidia/cudnn/lib/libcudnn*.so.*"):  # as Transformer Engine does
-    ctypes.CDLL(str(library), os.RTLD_GLOBAL)
+for pattern in ("nvidia/cudnn/lib/libcudnn*.so.*", "nvidia/cu13/lib/libnvrtc.so.*"):  # as Transformer Engine does
+    for library in folder.parent.glob(pattern):
+        ctypes.CDLL(str(library), os.RTLD_GLOBAL)
 ctypes.CDLL(str(next(folder.rglob("libtransformer_engine.so"))), os.RTLD_GLOBAL | os.RTLD_LAZY)
 """
 

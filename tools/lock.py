@@ -11,7 +11,6 @@ import tempfile
 import tomllib
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
 
 ROOT = Path(__file__).parents[1]
 UV = [sys.executable, "-m", "uv", "pip", "compile", "--quiet", "--no-header", "--no-annotate", "--no-python-downloads"]
@@ -88,29 +87,29 @@ def with_extras(extras: Iterable[str]) -> list[str]:
     return ["pyproject.toml", *(f"--extra={extra}" for extra in extras)]
 
 
-def current_stack(project: dict[str, Any], upgrade: list[str]) -> dict[Path, list[str]]:
-    """Return the lines of the current stack's locks. It has vLLM's CUDA wheel, and the torch that this pins."""
+def current_stack(gpu: Pins, upgrade: list[str]) -> dict[Path, list[str]]:
+    """Return the lines of the locks that test the GPU lock's releases on the emulated GPU."""
     lock, emulated_lock = ROOT / "tests/requirements/current.lock", ROOT / "tests/requirements/current-emulated.lock"
-    vllm = [line for line in project["project"]["optional-dependencies"]["gpu"] if line.startswith("vllm")]
-    pins = resolve(lock, with_extras(CURRENT_EXTRAS), upgrade, source=vllm, excludes=NOT_EMULATED)
-    emulated = resolve(emulated_lock, ["--group=emulated"], upgrade, constraints=lines_of(pins))
+    as_on_gpus = lines_of(gpu)
+    extras = with_extras(CURRENT_EXTRAS)
+    pins = resolve(lock, extras, upgrade, source=["vllm"], constraints=as_on_gpus, excludes=NOT_EMULATED)
+    emulated = resolve(emulated_lock, ["--group=emulated"], upgrade, constraints=lines_of(pins | gpu))
     added = {name: version for name, version in emulated.items() if name not in pins}
     return {lock: lines_of(pins), emulated_lock: lines_of(added)}
 
 
 def generate(upgrade: list[str]) -> dict[Path, list[str]]:
-    """Return the lines of each lock. The tests' environment gets the GPUs' versions, so that those are tested."""
+    """Return the lines of each lock."""
     gpu_lock, cpu_lock = ROOT / "requirements-gpu.lock", ROOT / "requirements-cpu.lock"
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    gpu = resolve(gpu_lock, with_extras(GPU_EXTRAS), upgrade, constraints=project["dependency-groups"]["locked"])
-    as_on_gpus = lines_of({name: version for name, version in gpu.items() if name != "apache-tvm-ffi"})  # vLLM pins it
+    groups = tomllib.loads((ROOT / "pyproject.toml").read_text())["dependency-groups"]
+    gpu = resolve(gpu_lock, with_extras(GPU_EXTRAS), upgrade, constraints=groups["gpu-limits"])
     cuda = [name for name in gpu if name.startswith(("cuda-", "nvidia-"))]
     cpu = resolve(
         cpu_lock,
         with_extras(CPU_EXTRAS),
         upgrade,
-        constraints=as_on_gpus,
-        overrides=[f"torch=={gpu['torch']}"],  # PyPI has only the CUDA build
+        constraints=groups["cpu-limits"],
+        overrides=[pin for pin in groups["cpu-limits"] if pin.startswith("torch==")],  # PyPI has only the CUDA build
         excludes=[*cuda, *NOT_ON_CPUS],
     )
     special = {"torch": f"torch=={cpu['torch']}+cpu", HASHED: hashed_line(cpu_lock, cpu[HASHED])}
@@ -122,11 +121,11 @@ def generate(upgrade: list[str]) -> dict[Path, list[str]]:
         return lock, resolve(lock, [f"--group={name}"], upgrade, **files)
 
     for name in ("emulated", "trl", "reasoning-gym", "analysis"):  # folders on the path of the CPU environment
-        also = as_on_gpus if name == "emulated" else []
-        lock, pins = group(name, constraints=[*lines_of(cpu), *also], excludes=cuda)
+        as_on_gpus = gpu if name == "emulated" else {}
+        lock, pins = group(name, constraints=lines_of(as_on_gpus | cpu), excludes=cuda)
         locks[lock] = lines_of({package: version for package, version in pins.items() if package not in cpu})
     locks |= {lock: lines_of(pins) for lock, pins in map(group, ("verifiers", "agents"))}
-    return locks | current_stack(project, upgrade)
+    return locks | current_stack(gpu, upgrade)
 
 
 def main() -> None:

@@ -20,7 +20,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [lint, test, test-ci]
+        target: [lint, test, test-ci, test-current-ci]
     steps:
       - uses: actions/checkout@v5
         with:

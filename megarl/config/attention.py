@@ -32,7 +32,7 @@ class Kernels:
     cudnn: int = 92000
     flash: bool = False
     deterministic: bool = False
-    transformer_engine: str = LIBRARIES["transformer-engine"].locked
+    transformer_engine: str = LIBRARIES["transformer-engine"].current
 
     @classmethod
     def here(cls) -> Kernels:

@@ -12,7 +12,7 @@ from megarl.runtime.libraries.versions import LIBRARIES
 
 pytestmark = [pytest.mark.processes, pytest.mark.current]
 ROOT = Path(__file__).parents[2]
-LOCKED, CURRENT = ROOT / ".venv/te-library", ROOT / ".venv-current/te-library"  # see the Makefile
+CURRENT = ROOT / ".venv-current/te-library"  # see the Makefile
 LOAD = """
 import ctypes, os, sys
 ctypes.CDLL("libnvrtc.so.13", os.RTLD_GLOBAL)
@@ -27,12 +27,6 @@ def load(library, sites, scratch):
     command = [sys.executable, "-c", LOAD, next(library.rglob("libtransformer_engine.so"))]
     variables = os.environ | {"LD_LIBRARY_PATH": os.pathsep.join(map(str, folders))}
     return subprocess.run(command, env=variables, capture_output=True, text=True)
-
-
-def test_the_locked_library_loads_with_the_cublas_that_the_install_gives_it(tmp_path):
-    assert (LOCKED / f"transformer_engine_cu13-{LIBRARIES['transformer-engine'].locked}.dist-info").is_dir()
-    done = load(LOCKED, [LOCKED], tmp_path)
-    assert done.returncode == 0, done.stderr
 
 
 def test_the_current_library_needs_the_cublas_that_doctor_names(tmp_path):

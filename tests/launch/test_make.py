@@ -6,7 +6,6 @@ import shutil
 import subprocess
 import sys
 import tomllib
-from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -78,15 +77,12 @@ def locked(name):
     return [Requirement(line.partition("#")[0]) for line in lines]
 
 
-def test_gpus_run_the_versions_that_are_tested_here():
-    tested, used = (
-        {canonicalize_name(one.name).removesuffix("-cpu"): str(one.specifier).removesuffix("+cpu") for one in lock}
-        for lock in map(locked, ("cpu", "gpu"))
-    )
+def test_gpus_run_the_versions_that_the_current_stack_tests():
+    tested = {line for lock in ROOT.glob("tests/requirements/current*.lock") for line in lock.read_text().split()}
+    tested, used = (dict(str(pin).split("==") for pin in pins) for pins in (tested, locked("gpu")))
     both = tested.keys() & used.keys()
-    assert {"torch", "vllm", "megatron-core", "transformers", "triton"} <= both
-    assert {name for name in both if tested[name] != used[name]} <= {"apache-tvm-ffi"}  # vLLM's GPU build pins it
-    assert used["megatron-core"] == f"=={version('megatron-core')}"
+    assert {"torch", "vllm", "megatron-core", "transformers", "triton", "transformer-engine"} <= both
+    assert {name for name in both if tested[name] != used[name]} == set()
 
 
 def test_the_lock_pins_every_package_once():
@@ -108,7 +104,8 @@ def test_the_locks_of_the_tests_satisfy_pyproject():
     extras = project["project"]["optional-dependencies"]
     asked = {ROOT / "requirements-cpu.lock": [*project["project"]["dependencies"], *extras["dev"], *extras["docs"]]}
     asked |= {ROOT / f"tests/requirements/{name}.lock": group for name, group in project["dependency-groups"].items()}
-    asked[ROOT / "requirements-gpu.lock"] = asked.pop(ROOT / "tests/requirements/locked.lock")
+    asked[ROOT / "requirements-gpu.lock"] = asked.pop(ROOT / "tests/requirements/gpu-limits.lock")
+    asked[ROOT / "requirements-cpu.lock"] += asked.pop(ROOT / "tests/requirements/cpu-limits.lock")
     asked[ROOT / "tests/requirements/current.lock"] = [*project["project"]["dependencies"], *extras["dev"]]
     for lock, requirements in asked.items():
         pins = dict(re.findall(r"^(\S+)==(\S+)", lock.read_text(), re.MULTILINE))

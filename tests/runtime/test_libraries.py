@@ -41,10 +41,14 @@ def site(monkeypatch, tmp_path):
     imported_version.cache_clear()
 
 
+def pins_in(*locks):
+    text = "".join((ROOT / lock).read_text() for lock in locks)
+    return dict(re.findall(r"(?m)^([\w-]+?)(?:-cpu)?==([^\s;]+)", text))
+
+
 def test_the_table_agrees_with_the_locks_and_the_bounds():
-    locked = dict(re.findall(r"(?m)^([\w-]+)(?:\[.*\])?==([^\s;]+)", (ROOT / "requirements-gpu.lock").read_text()))
-    locks = "".join(file.read_text() for file in ROOT.glob("tests/requirements/current*.lock"))
-    current = dict(re.findall(r"(?m)^([\w-]+)==(\S+)", locks))
+    locked = pins_in("requirements-cpu.lock", "tests/requirements/emulated.lock")
+    current = pins_in("requirements-gpu.lock")
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     wanted = map(Requirement, project["dependencies"] + project["optional-dependencies"]["gpu"])
     bounds = {one.name: one.specifier for one in wanted}

@@ -133,3 +133,12 @@ def test_the_driver_is_asked_for_its_version_and_gpus(tmp_path, status, version,
     program = "import install_gpu as tool; print(tool.old_driver(), tool.gpu_generations())"
     variables = {"LD_LIBRARY_PATH": str(tmp_path), "PYTHONPATH": str(Path(install_gpu.__file__).parent)}
     assert subprocess.check_output([sys.executable, "-c", program], env=variables, text=True).startswith(expected)
+
+
+def test_doctor_accepts_the_gpu_locks_torchvision(monkeypatch):
+    """The extra `cpu` pins another, and the install script ends with doctor's verdict."""
+    from megarl.commands import doctor
+
+    pins = dict(pin.split("==") for pin in install_gpu.LOCK.read_text().split())
+    monkeypatch.setattr(doctor, "package_versions", lambda names=(): {n: pins[n] for n in names if n in pins})
+    assert "torchvision" not in doctor.versions().message

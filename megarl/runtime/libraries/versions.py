@@ -21,10 +21,10 @@ UNTAGGED = re.compile(r"0\.[01](\.0)?(\.dev.*|\+.*)?")  # the version of a build
 
 class Library(NamedTuple):
     package: str  # as it is imported
-    locked: str
+    locked: str  # the release in the CPU lock
     works: str = ""  # a specifier; the releases outside it are refused
     other_name: str = ""  # of a distribution with the same package
-    current: str = ""  # the release of the current stack; it and the locked one are tested
+    current: str = ""  # the release in the GPU lock; both are tested
 
 
 # The other releases that can work are untested.
