@@ -37,6 +37,8 @@ def shrunken(published: dict[str, Any], layers: int) -> dict[str, Any]:
     sizes |= {name: size for name, size in FEATURES.items() if published.get(name)}
     if published.get("layer_types"):
         sizes["layer_types"] = published["layer_types"][:layers]
+    if published["model_type"] == "qwen4_exp_text":
+        sizes |= {"ngram_vocab_size_base": 1000, "split_ngram_parts": 1, "hc_lowrank": 16, "ple_embed_dim": 256}
     if published["model_type"] == "gemma4_text":
         sizes |= _gemma4_layers(published, layers)
     if published["model_type"] == "nemotron_h":

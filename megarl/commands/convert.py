@@ -53,7 +53,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         command.add_argument("out", type=path, metavar="OUT", help="output folder, written atomically")
         command.add_argument("--dtype", choices=("bf16", "fp32"), help="precision to write (default: as stored)")
         if direction == "to-hf":
-            text = "the model that a LoRA checkpoint's adapters are merged into (default: the run's model.path)"
+            text = "the model for a checkpoint's LoRA adapters or n-gram table (default: the run's model.path)"
             command.add_argument("--base-model", type=path, metavar="FOLDER", help=text)
     text = "write HF_FOLDER, a Hugging Face model in FP8 or MXFP4, in bf16"
     command = commands.add_parser(

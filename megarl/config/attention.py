@@ -55,7 +55,7 @@ def missing_kernel(arch: Architecture, learner: LearnerConfig, kernels: Kernels)
         return "this family doesn't support them"
     if learner.context_parallel_size > 1 and (arch.sinks or any(arch.windowed)):
         return "their ring attention, for learner.context_parallel_size > 1, has no sliding windows or sinks"
-    if backend == "unfused":  # asked for
+    if backend == "unfused" or arch.key_budget:  # asked for; sparse attention is megarl's own in any layer
         return None
     if arch.sinks:
         if backend == "flash":

@@ -55,8 +55,10 @@ class RolloutConfig(Section):
     quantization: Literal["none", "fp8_per_block", "fp8_per_channel", "fp8_per_tensor"] = Field(
         "none", description="engines quantize the synced weights to FP8; needs a mismatch correction (GPU only)"
     )
-    kv_cache_dtype: Literal["auto", "fp8"] = Field(
-        "auto", description="auto: that of the model; fp8 needs a mismatch correction (GPU only)"
+    kv_cache_dtype: Literal["auto", "fp8", "nvfp4"] = Field(
+        "auto",
+        description="auto: that of the model; fp8 needs a mismatch correction; nvfp4: for Qwen4, whose learner then "
+        "rounds keys and values alike (both GPU only)",
     )
     lora: Runtime[Literal["auto", "adapters", "merged"]] = Field(
         "auto",

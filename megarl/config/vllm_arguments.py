@@ -46,7 +46,7 @@ OWNED = {
     "weight sync relies on megarl's value; remove it": """
         load_format model_loader_extra_config weight_transfer_config worker_cls worker_extension_cls scheduler_cls
         pipeline_parallel_size *context_parallel_size *eplb* *elastic_ep* cpu_offload_* offload_*
-        enable_sleep_mode enable_cumem_allocator sleep_mode_backend model_share_config""",
+        enable_sleep_mode enable_cumem_allocator sleep_mode_backend model_share_config engram_config""",
     "KV cache outside the engine would outlive a weight sync; remove it": "kv_transfer_config kv_offloading_*",
 }
 

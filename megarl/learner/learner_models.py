@@ -28,6 +28,7 @@ from megarl.learner.model import (
 )
 from megarl.learner.modules.images import Vision
 from megarl.learner.modules.lora import add_adapters, merged, save_adapters, unmerged
+from megarl.learner.modules.ngram_embedding import open_table
 from megarl.learner.modules.routing import watch_routers
 from megarl.learner.modules.token_rows import add_token_rows, sum_tied_gradients
 from megarl.learner.offload import LearnerOffload
@@ -111,6 +112,7 @@ class LearnerModels:
         hf_config = for_length(hf_config, self.config.rope_tokens)
         megatron_config = transformer_config(hf_config, learner, self.config.model.precision)
         megatron_config.perform_initialization = False  # every weight is loaded
+        megatron_config.rounds_cache = self.config.rollout.kv_cache_dtype == "nvfp4"
         megatron_config.finalize_model_grads_func = reduce_gradients
         return megatron_config
 
@@ -152,6 +154,7 @@ class LearnerModels:
             self.reference = self.policy.module  # `score` runs it without its adapters
         else:
             self.reference = self._build(build_model, hf_config).requires_grad_(False)
+            open_table(self.reference, self.config.model.path)
             self.update_reference()
 
     def _build_vision_encoders(self) -> tuple[Vision, Vision]:

@@ -156,4 +156,8 @@ def _context_parallel_part(mesh: Mesh, micro: MicroBatch) -> tuple[MicroBatch, C
 
 def _packed_sequences(micro: MicroBatch, device: torch.device) -> PackedSequences | None:
     """Return the model's `packed_seq_params` for a packed micro-batch, or None for a padded one."""
-    return None if micro.cu_seqlens is None else PackedSequences.of(micro.cu_seqlens, micro.prefix, device)
+    if micro.cu_seqlens is None:
+        return None
+    packed = PackedSequences.of(micro.cu_seqlens, micro.prefix, device)
+    packed.token_ids = micro.inputs
+    return packed

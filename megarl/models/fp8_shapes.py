@@ -13,6 +13,7 @@ if TYPE_CHECKING:
 FP8_FEATURES = 16  # an FP8 GEMM's sizes are multiples of it
 _TP, _EXPERT_TP = "tensor_model_parallel_size", "expert_tensor_parallel_size"
 _OUTSIDE_FP8 = ("router.weight", "gate_weight")  # the router and a shared expert's gate
+_MODULES_OUTSIDE_FP8 = ("attention_gate.", "mlp_gate.", "ngrams.", "self_attention.indexer.")  # Qwen4's
 
 
 def fp8_matrices(layers: Iterable[Iterable[Weight]]) -> dict[Weight, list[int]]:
@@ -21,6 +22,7 @@ def fp8_matrices(layers: Iterable[Iterable[Weight]]) -> dict[Weight, list[int]]:
     for layer, rows in enumerate(layers):
         for row in rows:
             is_fp8 = len(row.shapes[0]) == 2 and not row.megatron.endswith(_OUTSIDE_FP8)
+            is_fp8 = is_fp8 and not row.megatron.startswith(_MODULES_OUTSIDE_FP8)
             if is_fp8 and (not _is_expert(row) or ".local_experts.0." in row.megatron):
                 matrices[row].append(layer)
     return dict(matrices)

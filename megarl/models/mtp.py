@@ -43,6 +43,8 @@ def head_shapes(folder: str | Path) -> dict[str, Shape]:
     """Return the head's tensors by config.json, under their published names. Raises UserError without one."""
     hf_config = read_hf_config(folder, dequantized=True)
     arch = architecture(hf_config)
+    if arch.ngrams:
+        raise UserError(f"{KEY}: Qwen4's MTP head isn't supported; use 0")
     if isinstance(arch, Qwen3_5):
         count, arch = getattr(hf_config, "mtp_num_hidden_layers", 1), replace(arch, linear=(False,) * arch.num_layers)
         head, layer, joining = "mtp.", "mtp.layers.0.", "fc"

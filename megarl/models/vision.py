@@ -12,14 +12,21 @@ from torch import Tensor
 
 from megarl.models.storage.weight_files import Stored, listed, stored_tensors
 from megarl.models.weights import Manifest
-from megarl.models.wrappers import Wrapper, wrapper_of
+from megarl.models.wrappers import TEXT, Wrapper, wrapper_of
+from megarl.runtime.files import read_json
 from megarl.types import UserError
 
 
 def whole_config(folder: str | Path) -> Any:
     """Return the transformers configuration of text model and encoder together."""
-    from transformers import AutoConfig
+    from transformers import CONFIG_MAPPING, AutoConfig
 
+    if (wrapper := wrapper_of(folder)) and wrapper.model_type not in CONFIG_MAPPING:  # only its preview is
+        keys = read_json(Path(folder) / "config.json")
+        keys[TEXT] = wrapper.as_family(keys[TEXT])
+        for section in (keys, keys[TEXT], keys.get("vision_config") or {}):
+            section.pop("model_type", None)
+        return wrapper.config_class(**keys)
     return AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
 
 

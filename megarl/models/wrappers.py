@@ -46,6 +46,14 @@ class Wrapper:
     interleaves_mrope: bool = True  # else the frequencies of time, rows and columns are three consecutive sections
     transposes_experts: bool = False  # published files stack a layer's experts as [experts, inputs, outputs]
     may_be_flat: bool = False  # the text model's keys may stand beside the others, in place of text_config
+    preview: str = ""  # the model_type under which older releases of transformers have the same model
+    hashes_eos: bool = False  # the text model computes with its own eos_token_id, so the outer one can't overrule it
+
+    @property
+    def config_class(self) -> Any:
+        from transformers import CONFIG_MAPPING
+
+        return CONFIG_MAPPING[self.model_type if self.model_type in CONFIG_MAPPING else self.preview or self.model_type]
 
     def stored_name(self, name: str) -> str:
         """Return the published name of a tensor of the text model."""
@@ -58,6 +66,8 @@ class Wrapper:
     def text_keys(self, keys: Mapping[str, Any]) -> dict[str, Any]:
         """Return the config.json that the text model would have by itself, from the wrapper's corrected one."""
         outer = {key: keys[key] for key in _TOKENS if keys.get(key) is not None}
+        if self.hashes_eos:
+            outer.pop("eos_token_id", None)
         own = self.as_family(self._text(keys))
         return own | outer | {"model_type": self.text_type, "architectures": [self.text_architecture]}
 
@@ -69,7 +79,7 @@ class Wrapper:
         from transformers import CONFIG_MAPPING
 
         text = self._text(keys)
-        outer, inner = (CONFIG_MAPPING[kind]().tie_word_embeddings for kind in (self.model_type, self.text_type))
+        outer, inner = (kind().tie_word_embeddings for kind in (self.config_class, CONFIG_MAPPING[self.text_type]))
         tied = bool(keys.get(TIE, text.get(TIE, outer))) and not has_own_head()
         changes: dict[str, Any] = {} if keys.get(TIE, outer) == tied else {TIE: tied}
         return changes if TEXT not in keys or text.get(TIE, inner) == tied else changes | {TEXT: text | {TIE: tied}}
@@ -90,9 +100,9 @@ class Wrapper:
 
     def _outer_keys(self) -> set[str]:
         """Return the keys that only the multimodal model has."""
-        from transformers import CONFIG_MAPPING, PreTrainedConfig
+        from transformers import PreTrainedConfig
 
-        kind = CONFIG_MAPPING[self.model_type]
+        kind = self.config_class
         return {*kind().to_dict().keys() - PreTrainedConfig().to_dict().keys(), *kind.attribute_map, *self.silent}
 
     def _text(self, keys: Mapping[str, Any]) -> dict[str, Any]:
@@ -161,6 +171,12 @@ def _as_gemma4(text: dict[str, Any]) -> dict[str, Any]:
     return {"hidden_size_per_layer_input": 0, "sliding_window": 1024, "max_position_embeddings": 262144} | text
 
 
+def _as_qwen4_exp(text: dict[str, Any]) -> dict[str, Any]:
+    """Qwen4's text model is its preview's, with defaults for the indexer."""
+    heads = {"indexer_n_heads": 4, "indexer_kv_heads": 1, "indexer_head_dim": 256}
+    return heads | {"indexer_budget": 2048, "indexer_compress_ratio": 4} | text
+
+
 _GEMMA4 = Wrapper(
     "gemma4",
     "Gemma4ForConditionalGeneration",
@@ -186,6 +202,17 @@ _QWEN3_VL = Wrapper(
     has_own_rope=True,
 )
 _QWEN3_5 = IN_MEMORY, "lm_head.", ("visual", "mtp"), ("language_model_only",), ("visual",), True
+_QWEN4_EXP = Wrapper(
+    "qwen4_exp",
+    "Qwen4ExpForConditionalGeneration",
+    "qwen4_exp_text",
+    "Qwen4ExpForCausalLM",
+    decoder=IN_MEMORY,
+    head="lm_head.",
+    carried=("visual", "mtp"),
+    silent=("language_model_only",),
+    hashes_eos=True,
+)
 WRAPPERS = {
     wrapper.model_type: wrapper
     for wrapper in (
@@ -201,6 +228,14 @@ WRAPPERS = {
         Wrapper("qwen3_5", "Qwen3_5ForConditionalGeneration", "qwen3_5_text", "Qwen3_5ForCausalLM", *_QWEN3_5),
         Wrapper(
             "qwen3_5_moe", "Qwen3_5MoeForConditionalGeneration", "qwen3_5_moe_text", "Qwen3_5MoeForCausalLM", *_QWEN3_5
+        ),
+        _QWEN4_EXP,
+        replace(
+            _QWEN4_EXP,
+            model_type="qwen4_moe",
+            architecture="Qwen4MoeForConditionalGeneration",
+            as_family=_as_qwen4_exp,
+            preview="qwen4_exp",
         ),
         _GEMMA4,
         replace(
@@ -257,21 +292,24 @@ def wrapper_of(folder: str | Path) -> Wrapper | None:
     return WRAPPERS.get(str(read_json(config).get("model_type"))) if config.is_file() else None
 
 
-def engine_overrides(folder: str | Path, changes: dict[str, Any]) -> dict[str, Any] | Callable[[Any], Any]:
-    """Return vLLM's hf_overrides for these changes to config.json.
+def engine_overrides(
+    folder: str | Path, changes: dict[str, Any], **of_text_model: Any
+) -> dict[str, Any] | Callable[[Any], Any]:
+    """Return vLLM's hf_overrides for these changes to config.json, and further ones to the text model's keys.
 
     Of a wrapper, vLLM gets only the text model's configuration: it builds no vision tower and loads no processor.
     """
     from transformers import CONFIG_MAPPING
 
     if (wrapper := wrapper_of(folder)) is None:
-        return {key: value for key, value in changes.items() if key != "model_type"}  # vLLM reads aliases itself
+        # vLLM reads aliases itself.
+        return {key: value for key, value in changes.items() if key != "model_type"} | of_text_model
     keys = {TIE: CONFIG_MAPPING[wrapper.text_type]().tie_word_embeddings}  # Qwen3-VL's own class has no such key
     keys |= wrapper.text_keys(read_json(Path(folder) / "config.json") | changes)
     further = {key: value for key, value in changes.items() if key != TEXT}
     rope = ("rope_parameters",) if wrapper.has_own_rope else ()
     named = ("architectures", TIE, *_TOKENS, *rope)
-    return partial(_unwrap, further | {key: keys[key] for key in named if key in keys})
+    return partial(_unwrap, further | {key: keys[key] for key in named if key in keys} | of_text_model)
 
 
 def _unwrap(changes: dict[str, Any], hf_config: Any) -> Any:

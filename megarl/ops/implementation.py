@@ -16,7 +16,7 @@ FLASH_ATTENTION = "2.8.3"  # a version that Transformer Engine 2.17 to 2.22 acce
 # By name: a function of (a packed micro-batch or None, *the inputs), and those inputs on the host.
 KernelTrials = dict[str, tuple[Callable[..., Tensor], dict[str, Tensor]]]
 # The kernels that have failed the start-up check. Plain torch computes in their place, in the whole process.
-avoided: set[Literal["loss", "recurrent"]] = set()
+avoided: set[Literal["loss", "recurrent", "sparse"]] = set()
 
 
 def implementation(tensor: Tensor) -> ModuleType:
@@ -31,6 +31,11 @@ def implementation(tensor: Tensor) -> ModuleType:
 def uses_recurrent_kernels(tensor: Tensor) -> bool:
     """Whether flash-linear-attention's kernels take this tensor. They would multiply float32 in TF32."""
     return tensor.is_cuda and tensor.dtype is not torch.float32 and "recurrent" not in avoided
+
+
+def uses_sparse_kernels(tensor: Tensor) -> bool:
+    """Whether the Triton kernels of sparse attention take this tensor. They too would multiply float32 in TF32."""
+    return tensor.is_cuda and tensor.dtype is torch.bfloat16 and "sparse" not in avoided
 
 
 def uses_transformer_engine(dtype: torch.dtype) -> bool:

@@ -57,7 +57,7 @@ def test_a_ready_config_learns_under_its_own_layout_on_a_small_model(name, run_r
     """Of pipeline stages and expert-parallel ranks, as many as this machine can start."""
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(str(TESTS / folder) for folder in ("support", "learner")))
     (tmp_path / "published").mkdir()
-    published = MODELS[name][1] | {"vocab_size": 320}
+    published = MODELS[name][1] | {"vocab_size": 320, "eos_token_id": 2}
     (tmp_path / "published/config.json").write_text(json.dumps(published))
     learner = load_config(name, [f"model.path={tmp_path / 'published'}"]).learner
     stages = min(learner.pipeline_model_parallel_size, MOST_RANKS // learner.tensor_model_parallel_size)

@@ -101,13 +101,16 @@ def test_its_data_loads_in_the_published_layout(name, hub):
 def test_no_check_of_its_data_prompts_or_reward_refuses_it(name, hub, tmp_path, monkeypatch):
     """With its published config.json, but a tokenizer of bytes. The checks of GPUs can't pass here."""
     monkeypatch.setattr("megarl.loop.preflight.check_machine", lambda *_, **__: None)
+    for check in ("check_vllm", "check_generation"):
+        monkeypatch.setattr(f"megarl.models.families.qwen4.Qwen4.{check}", lambda *_: None)
     push_data_sets(hub)
     tokenizer = tokenizer_for(TEMPLATES["qwen3"])
     tokenizer.save_pretrained(model := tmp_path / "model")
     keys = MODELS["llama_3_2_3b" if name == "eval_paper" else name][1] | {"eos_token_id": tokenizer.eos_token_id}
     (model / "config.json").write_text(json.dumps(keys))
+    on_cpus = ["learner.precision_aware_optimizer=false", "rollout.routing_replay=false"]
     few_rows = ["schedule.prompts_per_step=16", "schedule.minibatch_prompts=16"]
-    config = load_config(name, [f"model.path={model}", "learner.precision_aware_optimizer=false", *few_rows])
+    config = load_config(name, [f"model.path={model}", *on_cpus, *few_rows])
     assert check_run(config, "eval" if name == "eval_paper" else "train", resume=False, weights=False).problems["eval"]
 
 

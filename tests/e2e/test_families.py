@@ -6,7 +6,7 @@ import sys
 
 import pytest
 import torch
-from model_families import FAMILIES, TWO_RANKS
+from model_families import FAMILIES, TWO_RANKS, families_with
 from small_runs import assert_same_folders, metrics_of, rows_of, write_config
 from tiny_models import make_model
 from transformers import AutoModelForCausalLM
@@ -36,7 +36,7 @@ def error_in_bf16(model):
     return float((exact.exp() * (rounded - exact).abs()).sum(-1).mean())
 
 
-@pytest.mark.parametrize("name", FAMILIES)
+@pytest.mark.parametrize("name", families_with(needs_gpu=False))
 def test_engine_and_learner_agree_after_updates_and_the_checkpoint_serves(name, mesh, without_torchvision, tmp_path):
     """Layout, tying and checkpoint format take turns."""
     family, turn, lora = FAMILIES[name], [*FAMILIES].index(name), name == WITH_ADAPTERS

@@ -59,11 +59,14 @@ def _filled(launcher, reference, *args, **options):
 def install():
     from triton.runtime.interpreter import GridExecutor
 
-    from megarl.ops import kernels, reference
+    from megarl.ops import kernels, reference, sparse_attention, sparse_kernels
 
     for name in NAMES:
         setattr(kernels, f"{name}_kernel", Kernel(name, getattr(kernels, f"{name}_kernel")))
         setattr(kernels, name, partial(_filled, getattr(kernels, name), getattr(reference, name)))
+    for name in ("attend", "attend_backward"):
+        setattr(sparse_kernels, f"{name}_kernel", Kernel(name, getattr(sparse_kernels, f"{name}_kernel")))
+        setattr(sparse_kernels, name, partial(_filled, getattr(sparse_kernels, name), getattr(sparse_attention, name)))
     _without_cycles()
     _with_fast_sort()
     if not state.values:  # at a model's real shapes, interpreting Megatron's kernels would take hours

@@ -7,7 +7,7 @@ from model_families import FAMILIES, WITH_IMAGES, families_with
 
 from generated.factors import FACTORS
 
-DENSE, HYBRID = families_with(experts=False, wraps=False), families_with(hybrid=True, wraps=False)
+DENSE, HYBRID = families_with(experts=False, wraps=False), families_with(hybrid=True, wraps=False, needs_gpu=False)
 ONLY_BF16 = [name for name in HYBRID if FAMILIES[name].served_in == "bf16"]
 STALE = ["drain", "interrupting"]
 TEACHERS = [*FACTORS["teacher"]][1:]
@@ -68,6 +68,7 @@ OF_VARIANTS = {
         FAMILIES[trait].passes_on for trait in settings["+teacher"] if trait in FAMILIES
     ),
     "unusable Given: it has no sampling mask": lambda settings: settings.get("rollout.sampling_mask"),  # by advice
+    "nvfp4 is only for Qwen4": lambda settings: True,
     "holds no critic": lambda settings: True,
     "is a dp_reshardable checkpoint": lambda settings: "layout" in settings.get("+first_without", ()),
     "are only in this model's routed experts": lambda settings: True,

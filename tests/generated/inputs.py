@@ -32,6 +32,8 @@ AS_ON_CPUS = {"model.precision": "fp32", "rollout.engines": 1}  # so that a case
 SHORT = 28  # positions: enough for a prompt and 8 tokens
 YARN = {"rope_type": "yarn", "rope_theta": 10000.0, "factor": 4.0, "original_max_position_embeddings": SHORT}
 OWN_ROPE = ("gemma", "glm", "olmo3", "phi3")
+QWEN4_ROPE = {"rope_type": "default", "rope_theta": 100.0, "partial_rotary_factor": 0.25}
+QWEN4_ROPE |= {"mrope_interleaved": True, "mrope_section": [11, 11, 10]}
 TRAITS = {
     "deep": {"num_hidden_layers": 6},
     "wide": {"intermediate_size": 128},
@@ -45,6 +47,9 @@ TRAITS = {
     # Triton's interpreter takes milliseconds for each token and head.
     "few_states": {"linear_num_key_heads": 1, "linear_num_value_heads": 2, "linear_value_head_dim": 32},
     "two_states": {"linear_num_key_heads": 2, "linear_num_value_heads": 2, "linear_value_head_dim": 32},  # for TP=2
+    # Qwen4 as vLLM's fused kernels and its NVFP4 cache need it, with one layer of each kind.
+    "published_indexer": {"num_hidden_layers": 2, "ple_layer_ids": [1], "hc_count": 4, "num_attention_heads": 2}
+    | {"head_dim": 256, "indexer_head_dim": 128, "rope_parameters": QWEN4_ROPE},
     "fewer_rows": {"vocab_size": 32},  # those of the tokenizer
     "more_rows": {"vocab_size": 64},
     "short": {"max_position_embeddings": SHORT},

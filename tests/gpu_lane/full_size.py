@@ -77,6 +77,7 @@ def install():
 
     full_size_stand_ins.without_weight_files()
     full_size_stand_ins.without_rounding_noise()
+    full_size_stand_ins.without_selected_values()
     full_size_stand_ins.with_fused_swiglu()
     full_size_stand_ins.with_fused_rms_norm()
     full_size_stand_ins.with_fused_rope()

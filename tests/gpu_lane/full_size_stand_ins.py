@@ -14,9 +14,11 @@ from megatron.core.transformer.attention import Attention
 
 import megarl.learner.mesh
 from megarl.learner import learner, learner_models, scatter
-from megarl.learner.families import nemotron_h
+from megarl.learner.families import nemotron_h, qwen4
 from megarl.learner.mesh import Mesh
-from megarl.learner.modules import delta_net, vision_encoder
+from megarl.learner.modules import delta_net, streams, vision_encoder
+from megarl.learner.modules.ngram_embedding import NgramEmbedding
+from megarl.learner.modules.selected_keys import KeySelection
 from megarl.models.vision import encoder_shapes
 from megarl.ops import rotary, rounding
 
@@ -24,10 +26,27 @@ from megarl.ops import rotary, rounding
 def without_weight_files():
     """Build models from config.json alone."""
     without_kernel_check()
-    learner_models.load_hf_weights = lambda *_: None
+    learner_models.load_hf_weights = learner_models.open_table = lambda model, *_: _without_table_files(model)
     vision_encoder.encoder_tensors = lambda folder: {
         name: SimpleNamespace(read=partial(torch.empty, shape)) for name, shape in encoder_shapes(folder).items()
     }
+
+
+def _without_table_files(model):
+    """Qwen4's n-gram table has rows of zeros."""
+    for module in model.modules():
+        if isinstance(module, NgramEmbedding):
+            zeros = partial(_zero_rows, module.ngrams.features)
+            module.table = SimpleNamespace(row_ids=lambda recent: recent, rows=zeros)
+
+
+def _zero_rows(features, ids):
+    return torch.zeros(len(ids), features, dtype=torch.bfloat16)
+
+
+def without_selected_values():
+    """Scores without values select no keys that exist."""
+    KeySelection.select = patch.object(state, "integers", False)(KeySelection.select)
 
 
 def without_rounding_noise():
@@ -97,11 +116,29 @@ def with_fused_gates():
         def backward(ctx, grad):
             return _fused("gate", [grad, ctx.saved_tensors], tuple(map(torch.empty_like, ctx.saved_tensors)))
 
-    delta_net.gated_rms_norm = lambda x, gate, weight, eps: Gated.apply(x, gate, weight)
+    class Mean(Gated):
+        @staticmethod
+        def forward(ctx, count, *inputs):
+            ctx.save_for_backward(*inputs)
+            return _fused("gate", inputs, torch.empty_like(inputs[0].chunk(count, -1)[0]))
+
+        @staticmethod
+        def backward(ctx, grad):
+            return None, *Gated.backward(ctx, grad)
+
+    delta_net.gated_rms_norm = lambda x, gate, weight, *_: Gated.apply(x, gate, weight)
+    streams._normed = lambda x, weight, *_: Gated.apply(x, weight)
+    streams._gated_mean = lambda x, gate, count: Mean.apply(count, x, gate)
+    qwen4.with_output = Gated.apply
     nemotron_h._gated_group_norm = lambda x, gate, weight, *_: Gated.apply(x, gate, weight)
     nemotron_h.squared_relu = Gated.apply
     GatedDeltaNet._apply_gated_norm = lambda net, x, gate: Gated.apply(x, gate, net.out_norm.weight)
     Attention._apply_output_gate = lambda _, x, gate: Gated.apply(x, gate)
+
+
+def _residual_features(chunk):
+    mixers = (module for module in chunk.modules() if isinstance(module, streams.StreamMixer))
+    return chunk.config.hidden_size * next((mixer.streams for mixer in mixers), 1)
 
 
 def without_other_ranks():
@@ -123,7 +160,7 @@ def without_other_ranks():
     def run_pass(mesh, chunks, micros, *args, **kwargs):
         (rows, tokens), config = micros[0].inputs.shape, chunks[0].config
         tokens //= mesh.cp_size * (mesh.tp_size if config.sequence_parallel else 1)
-        shape = [tokens, rows, config.hidden_size]
+        shape = [tokens, rows, _residual_features(chunks[0])]
         P2PCommunicator._communicate_shapes = lambda *args: exchange_shapes(shape, *args)
         return real_pass(mesh, chunks, micros, *args, **kwargs)
 

@@ -48,6 +48,9 @@ CARRIED = f"{STALE} rollout.weight_update=carry_over rollout.max_response_tokens
 DRAFTER = "rollout.drafter=models/"  # and a layout of tiny_drafters; only those of the built-in model are trained
 CUSTOM = """recipe.group_hook=user_code:giving recipe.advantage=user_code:of_scoring
     recipe.token_objective=user_code:of_marks run.callbacks=[user_code:curriculum] run.track_kl=true"""
+QWEN4 = "qwen4_moe few_states published_indexer"
+# Responses end at three times its budget. The interpreter takes long for a prefill.
+SPARSE = f"data.max_prompt_tokens=32 data.prompt_template={7**12}{{problem}} rollout.stall_seconds=600"
 EXPANDABLE = {"PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"}
 FP8_WEIGHTS = {"EMULATED_KEEP_FP8_WEIGHTS": "1"}  # for engines that neither shard nor pad their matrices
 OWN_LAYERS = ("without Transformer Engine's faster layers",)
@@ -165,6 +168,8 @@ FULL = {
         "qwen3_5 few_states mtp", 1, f"{NO_DYNAMO} {FEW} {FP8}tensor {DRAFTS}", undecided="dt_bias|A_log"
     ),
     "qwen3_5 fp8 adapters": Job("qwen3_5_text few_states", 1, f"{NO_DYNAMO} {FEW} {FP8}channel {LORA} {SHARED}"),
+    "qwen4 nvfp4": Job(QWEN4, 1, f"{NO_DYNAMO} {FEW} {SPARSE} {REPLAY} {SHARED} rollout.kv_cache_dtype=nvfp4"),
+    "qwen4 adapters": Job(QWEN4, 1, f"{NO_DYNAMO} {FEW} {SPARSE} {REPLAY} {LORA}"),
     "gemma4": Job("gemma4", 2, f"{NO_DYNAMO} {TP} {LORA} learner.tensor_model_parallel_size=2 {FEW}", says=OWN_LAYERS),
     "gemma4_moe fp8": Job("gemma4_moe", 1, f"{NO_DYNAMO} {FP8}channel {REPLAY}", says=OWN_LAYERS),
     "nemotron": Job("nemotron_latent", 1, f"{NO_DYNAMO} {FEW} {REPLAY} {SHARED}"),

@@ -80,6 +80,8 @@ def test_a_part_holds_its_bars(check, part):
 
 @pytest.mark.parametrize("job", JOBS)
 def test_a_job_is_healthy(check, job):
+    if job.startswith("qwen4") and emulated_gpu.HAS_CPU_WHEEL:
+        pytest.skip("needs vLLM 0.36")
     results = check(f"jobs:{job}", "--toy")
     assert results[f"{job}: it ran to its end"]["holds"] and results[f"{job}: start-up checks"]["holds"]
     assert not [one for one in results.values() if one["holds"] is False]

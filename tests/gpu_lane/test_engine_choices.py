@@ -40,7 +40,8 @@ VARIANTS = [
     "drafts+fp8_cache",
     "drafts+dcp",
 ]
-CASES = [*itertools.product(TRAINED, VARIANTS), ("qwen3_4b", "channels"), ("moonlight_16b_a3b", "channels")]
+PROBED = [name for name in TRAINED if name != "qwen4_35b_a3b"]  # whose kernels need CuTe DSL and FlashInfer
+CASES = [*itertools.product(PROBED, VARIANTS), ("qwen3_4b", "channels"), ("moonlight_16b_a3b", "channels")]
 REFUSED = {  # (config, setting) -> what megarl says
     **{
         (name, "dcp"): "sliding windows or linear attention" for name in ("gemma4_12b", "nemotron_3_nano", "qwen3_5_4b")

@@ -3,6 +3,7 @@
 import re
 from pathlib import Path
 
+import emulated_gpu
 import pytest
 from jobs import JOBS, QUICK, faults_of
 from planted_bugs import BUGS, STALL, VARIABLE
@@ -18,6 +19,8 @@ def faults(emulated, shared_folder, tmp_path):
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.full) for name in JOBS])
 def test_a_job_is_healthy_and_learns_what_the_oracle_does(faults, name):
+    if "qwen4" in JOBS[name].model and emulated_gpu.HAS_CPU_WHEEL:
+        pytest.skip("needs vLLM 0.36: make test-current")
     assert not (found := faults(JOBS[name])), found
 
 

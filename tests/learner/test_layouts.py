@@ -50,6 +50,8 @@ def layouts_of(model: str) -> list[str]:
     if family.hybrid:
         names |= {"padded", "TP=2 SP EP=2 ETP=1", "CP=2 EP=4 recompute"}
         names |= set() if family.experts else {"small micro-batches", "TP=2", "DP=2"}
+    if model.startswith("qwen4"):  # its n-grams and selected keys cross the ranks' tokens, and the stages
+        names |= {"TP=2 SP CP=2", "PP=2 CP=2 recompute"}
     if model.startswith("gemma4"):
         names |= {
             "padded",

@@ -33,21 +33,22 @@ from megarl.types import UserError
 
 TEXT = "Put the 12 pins in\nthe box, é"
 QUICK = ("DeepSeek-R1-Distill-Llama-8B", "Mistral-Nemo", "Kimi-K2-BF16", "gpt-oss-20b-bf16", "Llama-3.1-405B-FP8")
+NEED_GPUS = ("Qwen3.8-Flash-Next", "Qwen4-35B-A3B")  # for their engines
 
 
-def following_advice(folder, precision):
+def following_advice(folder, precision, command="train"):
     """Return the folder that passes a run's checks after the commands that its errors name."""
     for _ in range(3):
         model = {"path": str(folder), "precision": precision}
         lengths = {"data": {"train": "arithmetic", "max_prompt_tokens": 64}, "rollout": {"max_response_tokens": 64}}
         try:
-            check_model(parse_config({"model": model} | lengths), "train")
+            check_model(parse_config({"model": model} | lengths), command)
             return folder
         except UserError as error:
             if not (advice := re.search(r"`megarl convert (.+?)`", str(error))):
                 raise
-        command, *paths = shlex.split(advice[1])
-        {"dequantize": dequantize, "tokenizer": convert_tokenizer}[command](*map(Path, paths))
+        advised, *paths = shlex.split(advice[1])
+        {"dequantize": dequantize, "tokenizer": convert_tokenizer}[advised](*map(Path, paths))
         folder = Path(paths[-1]).absolute()
     raise AssertionError(f"the advice goes in a circle: {advice[1]}")
 
@@ -57,14 +58,18 @@ def listed(name, tmp_path):
     """A folder that megarl takes, and the values of its tensors."""
     values = write_listed(LISTED[name], tmp_path / name)
     with chdir(tmp_path):
-        return following_advice(tmp_path / name, LISTED[name].served_in), values
+        return following_advice(
+            tmp_path / name, LISTED[name].served_in, "sft" if name in NEED_GPUS else "train"
+        ), values
 
 
 def test_every_model_type_of_the_manual_has_a_row():
     table = (Path(__file__).parents[2] / "docs/models.md").read_text().split("\n\n")[1]
     named = set(re.findall(r"`(\w+)`", " ".join(line.split("|")[1] for line in table.splitlines()[2:]))) - {"_text"}
     assert named == {row.keys["model_type"] for row in LISTED.values()}
-    assert {kind for kind in (*FAMILIES, *WRAPPERS) if not re.fullmatch("(qwen3_5.*|gemma4)_text", kind)} <= named
+    assert {
+        kind for kind in (*FAMILIES, *WRAPPERS) if not re.fullmatch("(qwen3_5.*|qwen4_exp|gemma4)_text", kind)
+    } <= named
 
 
 @pytest.mark.parametrize("name", LISTED)
@@ -108,7 +113,7 @@ def test_it_converts_both_ways(name, listed, mesh, tmp_path):
 
 @pytest.mark.full
 @pytest.mark.processes
-@pytest.mark.parametrize("name", LISTED)
+@pytest.mark.parametrize("name", [name for name in LISTED if name not in NEED_GPUS])
 def test_engine_learner_and_transformers_agree_on_it(name, listed, without_torchvision):
     options = ["--prompt", TEXT, "--tokens", "24", "--precision", LISTED[name].served_in]
     command = [sys.executable, "-m", "megarl.cli", "diff", str(listed[0]), *options]

@@ -12,7 +12,7 @@ from oracle.network import Weights
 
 E4M3, E5M2 = torch.float8_e4m3fn, torch.float8_e5m2
 WHOLE = 2**31  # as a side of a block
-UNROUNDED = re.compile(r"\.(gate|router|router\.proj|shared_expert_gate|conv1d)\.weight$|bias$")
+UNROUNDED = re.compile(r"\.(gate|router|router\.proj|shared_expert_gate|conv1d)\.weight$|bias$|hyper_conn|\.ple\.")
 
 
 class Scheme(NamedTuple):

@@ -30,6 +30,13 @@ SECTIONS = {
     "in_proj_b": ("beta",),
     "in_proj_a": ("alpha",),
 }
+GATE = {
+    "hc_norm": "norm",
+    "input_mix_weight_down": "down",
+    "input_mix_weight_up": "up",
+    "block_inject_weight": "inject",
+}
+NGRAMS = ("key_proj", "value_proj", "norm_key", "norm_query", "norm_conv")
 OUTSIDE_LAYERS = {
     "embed_tokens.weight": "embedding.word_embeddings.weight",
     "norm.weight": "decoder.final_layernorm.weight",
@@ -38,6 +45,7 @@ OUTSIDE_LAYERS = {
     "per_layer_model_projection.weight": "embedding.per_layer.projection.weight",
     "per_layer_projection_norm.weight": "embedding.per_layer.norm.weight",
     "lm_head.weight": "output_layer.weight",
+    **{f"hyper_connection_mixer.{hf}.weight": f"decoder.final_layernorm.{name}.weight" for hf, name in GATE.items()},
 }
 MLP_NORM = ("mlp.linear_fc1.layer_norm_weight", "pre_mlp_layernorm.weight")
 MIXER_NORM = ("input_layernorm.weight", *(f"self_attention.{x}.layer_norm_weight" for x in ("linear_qkv", "in_proj")))
@@ -49,6 +57,10 @@ OTHERS = {
     "mixer.norm.weight": ("self_attention.norm_weight",),
     "mixer.out_proj.weight": ("self_attention.linear_out.weight",),
     **{f"mixer.fc{i}_latent_proj.weight": (f"mlp.fc{i}_latent_proj.weight",) for i in (1, 2)},
+    **{f"attn_hyper_connection.{hf}.weight": (f"attention_gate.{name}.weight",) for hf, name in GATE.items()},
+    **{f"mlp_hyper_connection.{hf}.weight": (f"mlp_gate.{name}.weight",) for hf, name in GATE.items()},
+    **{f"ple.{name}.weight": (f"ngrams.{name}.weight",) for name in NGRAMS},
+    "ple.conv1d.weight": ("ngrams.taps",),
     "router.scale": ("mlp.norm_before_router.weight",),
     "router.per_expert_scale": ("mlp.expert_scale.weight",),
     "pre_feedforward_layernorm_2.weight": ("mlp.norm_before_routed.weight",),

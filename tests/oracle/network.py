@@ -1,8 +1,12 @@
 """A transformers model as a function of its weights, in any precision, with its choices of experts laid open."""
 
+import re
+import sys
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
+from unittest.mock import patch
 
 import torch
 import transformers
@@ -12,6 +16,7 @@ from torch.overrides import TorchFunctionMode
 from oracle.drawn import IMAGE, Drawn
 
 Weights = dict[str, Tensor]  # by their names in the decoder, and HEAD unless that is the embedding
+FROZEN = re.compile(r"\.indexer\.|\.ngram_embedding\.")  # Qwen4's; the network keeps them, like buffers
 HEAD, EMBEDDING = "lm_head.weight", "embed_tokens.weight"
 
 
@@ -49,10 +54,12 @@ class Pass:
 
 
 class Network:
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, rounds_cache: bool = False) -> None:
         model = load(folder)
+        self._rounds_cache = rounds_cache
         self.decoder, self.weights = model.get_decoder(), weights_of(model)
         self.config = self.decoder.config
+        self._frozen = {name: w.detach() for name, w in self.decoder.named_parameters() if FROZEN.search(name)}
         for embedding in (module for module in self.decoder.children() if isinstance(module, torch.nn.Embedding)):
             embedding.padding_idx = None  # a sampled padding token has a gradient like any other
         self._whole = model.model
@@ -80,8 +87,9 @@ class Network:
         predicts = [([False] * (len(s.context) - len(s.own) - 1) + s.own + [False] * width)[:width] for s in responses]
         self._routers = []
         engines = self._engines_routes(responses, width)
-        with Intercepted(weights[EMBEDDING].dtype, routes, engines, self._experts) as seen:
+        with Intercepted(weights[EMBEDDING].dtype, routes, engines, self._experts) as seen, self._cache():
             own = {name: weight for name, weight in weights.items() if name in self.weights and name != HEAD}
+            own |= {name: weight.to(weights[EMBEDDING].dtype) for name, weight in self._frozen.items()}
             hidden = self._hidden(own, inputs, [image for s in responses for image in s.images])
         hidden = hidden / getattr(self.config, "logits_scaling", 1)  # Granite's; megarl's critic reads it too
         real = is_real.flatten()
@@ -96,6 +104,14 @@ class Network:
             allowed,
             getattr(self.config, "final_logit_softcapping", None),
         )
+
+    def _cache(self):
+        """Eager attention passes its keys and its values through repeat_kv."""
+        if not self._rounds_cache:
+            return nullcontext()
+        module = sys.modules[type(self.decoder).__module__]
+        repeat = module.repeat_kv
+        return patch.object(module, "repeat_kv", lambda x, times: repeat(in_nvfp4(x), times))
 
     def _hidden(self, weights: Weights, inputs: Tensor, images: list[dict]) -> Tensor:
         if not images:
@@ -167,6 +183,15 @@ class Intercepted(TorchFunctionMode):
         return scores.gather(dim, chosen), chosen
 
 
+def in_nvfp4(x: Tensor) -> Tensor:
+    """The nearest E2M1 number times an E4M3 scale for every 16 values, with the gradient of x itself."""
+    blocks = x.detach().double().unflatten(-1, (-1, 16))
+    scales = (blocks.abs().amax(-1, keepdim=True) / 6).clamp(2**-9, 448).to(torch.float8_e4m3fn).double()
+    grid = torch.tensor([0, 1, 2, 4, 0.5, 1.5, 3, 6], dtype=torch.float64)  # a tie goes to the first, which is even
+    nearest = grid[((blocks.abs() / scales)[..., None] - grid).abs().argmin(-1)] * scales * blocks.sign()
+    return nearest.flatten(-2).to(x.dtype) + (x - x.detach())
+
+
 def is_router(module: torch.nn.Module) -> bool:
     return type(module).__name__.endswith("Router")
 
@@ -201,15 +226,16 @@ def _embedding_of(decoder):
 
 
 def weights_of(model) -> Weights:
-    weights = {name: weight.detach() for name, weight in model.get_decoder().named_parameters()}
+    weights = {name: w.detach() for name, w in model.get_decoder().named_parameters() if not FROZEN.search(name)}
     is_tied = model.lm_head.weight is model.get_decoder().embed_tokens.weight
     return weights if is_tied else weights | {HEAD: model.lm_head.weight.detach()}
 
 
-def network_in(folder: Path) -> Network:
-    return _network_in(folder, tuple(sorted((file.name, file.stat().st_mtime_ns) for file in folder.iterdir())))
+def network_in(folder: Path, rounds_cache: bool = False) -> Network:
+    files = tuple(sorted((file.name, file.stat().st_mtime_ns) for file in folder.iterdir()))
+    return _network_in(folder, files, rounds_cache)
 
 
 @lru_cache(maxsize=8)
-def _network_in(folder: Path, _files: tuple) -> Network:
-    return Network(folder)
+def _network_in(folder: Path, _files: tuple, rounds_cache: bool) -> Network:
+    return Network(folder, rounds_cache)

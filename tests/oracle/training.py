@@ -64,7 +64,8 @@ class Stage:
     def __init__(self, run: Run, precision: Precision, earlier: Stage | None) -> None:
         self.functions = Functions(run, self._scored)
         self.run, self.config, self.r = run, run.config, self.functions.recipe
-        config, self.network = run.config, network_in(run.model)
+        config, rounds_cache = run.config, run.config.rollout.kv_cache_dtype == "nvfp4"
+        self.network = network_in(run.model, rounds_cache)
         if config.model.precision == "fp8":
             raise Unreplayable("transformers has no training in FP8")
         self.policy = earlier.policy if earlier else Trainable(self.network, config, precision)
@@ -74,7 +75,7 @@ class Stage:
         self.head_start = config.critic.head_start_steps if self.critic else 0
         self.teacher, self.reference = self.network, None
         if self.r.kl_coef or config.run.track_kl or run.has_pairs:
-            self.teacher = network_in(model_folder(run.reference or config.model.path))
+            self.teacher = network_in(model_folder(run.reference or config.model.path), rounds_cache)
             goes_on = earlier and config.schedule.reference_every and earlier.config.schedule.reference_every
             self.reference = (goes_on and earlier.reference) or precision.frozen(self.teacher.weights)
         self.versions: dict[int, Weights] = {run.start: self.policy.snapshot()}

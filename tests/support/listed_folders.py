@@ -22,6 +22,14 @@ SMALL |= {"moe_intermediate_size": 64, "q_lora_rank": 64, "first_k_dense_replace
 SMALL |= {"linear_num_key_heads": 2, "linear_num_value_heads": 4, "shared_expert_intermediate_size": 96}
 SMALL |= {"hidden_size_per_layer_input": 16, "vocab_size_per_layer_input": 384, "num_kv_shared_layers": 2}
 SMALL |= {"mamba_num_heads": 4, "n_groups": 2, "moe_shared_expert_intermediate_size": 96, "moe_latent_size": 96}
+SMALL |= {
+    "hc_lowrank": 16,
+    "ple_embed_dim": 64,
+    "ngram_vocab_size_base": 2,
+    "split_ngram_parts": 3,
+    "indexer_budget": 8,
+}
+PRIMES = [2, 3, 5, 7, 11, 13, 17, 19, 23, 29, 31, 37, 41, 43, 47, 53]  # the rows of Qwen4's heads: 381, padded to 384
 SMALL_VISION = {"depth": 3, "num_hidden_layers": 1, "hidden_size": 32, "intermediate_size": 48, "out_hidden_size": 256}
 SMALL_VISION |= {"num_heads": 2, "num_attention_heads": 2, "num_position_embeddings": 16}
 SMALL_VISION |= {"deepstack_visual_indexes": [0, 1, 2]}
@@ -46,6 +54,12 @@ def write_listed(row, folder: Path) -> dict[str, torch.Tensor]:
             value = values["model.embed_tokens.weight"].clone()
         values[name], parts = _quantized(name, value, keys.get(QUANTIZED) or {})
         stored |= parts
+    if keys["model_type"].startswith("qwen4"):
+        sizes = torch.tensor(PRIMES)
+        hashing = {"ngram_heads_vocab_sizes": sizes, "ngram_heads_offsets": sizes.cumsum(0) - sizes}
+        hashing["layer_multipliers"] = torch.tensor([23703573157769, 20109073645365, 8052911324071])
+        for tensors in (values, stored):
+            tensors |= _under("model.language_model.layers.1.ple.ple_embedding.", hashing)
     files = {name: f"model-0000{1 + i % 2}-of-00002.safetensors" for i, name in enumerate(stored)}
     for file in set(files.values()):
         save_file({name: stored[name] for name in stored if files[name] == file}, folder / file, {"format": "pt"})
@@ -68,7 +82,7 @@ def shrunk(keys, first_special):
         for key in [key for key in level if re.search("_token_(id|index)$", key) and level[key] is not None]:
             number = first_special + {"bos": 1, "eos": 2}.get(key[:3], 3)
             level[key] = [number, first_special + 4] if isinstance(level[key], list) else number
-    layers = 6 if "gemma" in keys["model_type"] else 4 if "qwen3_5" in keys["model_type"] else 2
+    layers = 6 if "gemma" in keys["model_type"] else 4 if re.match("qwen3_5|qwen4", keys["model_type"]) else 2
     if keys["model_type"] in ("smollm3", "olmo3"):
         layers = 4
     if "full_attn_mod" in keys:  # Phi-4-mini, whose factors are for heads of 128, and whose window hides no token
@@ -116,7 +130,27 @@ def tensor_shapes(row, keys):
             "fc.weight": (hidden, 2 * hidden)
         }
         shapes |= _under("mtp.", own | _norms(hidden, "norm", "pre_fc_norm_embedding", "pre_fc_norm_hidden"))
+    shapes = _as_qwen4(shapes, text) if kind.startswith("qwen4") else shapes
     return shapes | (_encoder(keys) if "vision_config" in keys else {})
+
+
+def _as_qwen4(shapes, text):
+    """Gates take the place of the decoder's norms; attention gets an indexer, and the second layer n-grams."""
+    hidden, rank, size, embedded = (text[k] for k in ("hidden_size", "hc_lowrank", "indexer_head_dim", "ple_embed_dim"))
+    wide, decoder = 4 * hidden, "model.language_model."
+    mixer = {"input_mix_weight_down.weight": (rank, wide), "input_mix_weight_up.weight": (wide, rank)}
+    mixer |= _norms(wide, "hc_norm")
+    added = _under("hyper_connection_mixer.", mixer)
+    for i in range(4):
+        for block in ("attn", "mlp"):
+            added |= _under(f"layers.{i}.{block}_hyper_connection.", mixer | {"block_inject_weight.weight": (4, wide)})
+    indexer = {"index_qk_proj.weight": (5 * size, hidden)} | _norms(size, "q_layernorm", "k_layernorm")
+    ngrams = {"key_proj.weight": (wide, embedded), "value_proj.weight": (hidden, embedded)}
+    ngrams |= {"conv1d.weight": (wide, 1, 4)} | _norms(wide, "norm_key", "norm_query", "norm_conv")
+    ngrams |= {f"ple_embedding.ngram_embedding.shard_{i}.weight": (128, embedded // 16) for i in range(3)}
+    added |= _under("layers.3.self_attn.indexer.", indexer) | _under("layers.1.ple.", ngrams)
+    kept = {name: shape for name, shape in shapes.items() if not re.search(r"_layernorm|model\.norm", name)}
+    return kept | _under(decoder, added)
 
 
 def _layer(row, kind, text, number, is_stacked):
@@ -143,7 +177,12 @@ def _layer(row, kind, text, number, is_stacked):
 def _attention(kind, text):
     hidden, heads, kv_heads = text["hidden_size"], text["num_attention_heads"] or 8, text["num_key_value_heads"] or 4
     size = text["head_dim"] or (256 if kind == "gemma3" else hidden // heads)
-    rows = {"q": heads * size * (2 if text["attn_output_gate"] else 1), "k": kv_heads * size, "v": kv_heads * size}
+    has_gate = text["attn_output_gate"] or kind.startswith("qwen4")
+    rows = {
+        "q": heads * size * (2 if has_gate else 1),
+        "k": kv_heads * size,
+        "v": kv_heads * size,
+    }
     shapes = {f"{x}_proj.weight": (n, hidden) for x, n in rows.items()} | {"o_proj.weight": (hidden, heads * size)}
     if kind == "phi3":
         return {"qkv_proj.weight": (sum(rows.values()), hidden), "o_proj.weight": (hidden, heads * size)}
@@ -151,7 +190,7 @@ def _attention(kind, text):
         return shapes | _norms(rows["q"], "q_norm") | _norms(rows["k"], "k_norm")
     if kind.startswith("qwen2") or text["attention_bias"]:
         shapes |= {f"{x}_proj.bias": (n,) for x, n in rows.items()}
-    if kind.startswith(("qwen3", "gemma")) or text["use_qk_norm"]:
+    if kind.startswith(("qwen3", "qwen4", "gemma")) or text["use_qk_norm"]:
         shapes |= _norms(size, "q_norm", "k_norm")
     return shapes | ({"o_proj.bias": (hidden,), "sinks": (heads,)} if kind == "gpt_oss" else {})
 
@@ -224,7 +263,8 @@ def _encoder(keys):
     from transformers import AutoConfig, AutoModel
 
     with torch.device("meta"):
-        model = AutoModel.from_config(AutoConfig.for_model(**deepcopy(keys)))
+        keys = json.loads(json.dumps(keys).replace("qwen4_moe", "qwen4_exp"))  # which every tested release has
+    model = AutoModel.from_config(AutoConfig.for_model(**keys))
     shapes = {n: tuple(t.shape) for n, t in model.state_dict().items() if not n.startswith(("language_", "text_"))}
     if keys["model_type"] == "qwen2_5_vl":
         return shapes

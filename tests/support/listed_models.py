@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from model_families import REMOTE_CODE
-from published_models import GEMMA4_12B, MODELS, NEMOTRON_3_NANO, QWEN3_5_4B, QWEN3_VL_4B
+from published_models import GEMMA4_12B, MODELS, NEMOTRON_3_NANO, QWEN3_5_4B, QWEN3_VL_4B, QWEN4_35B
 
 
 @dataclass(frozen=True)
@@ -109,6 +109,12 @@ QWEN3_VL_8B = QWEN3_VL | sizes(36, 4096, 12288, 32, 8, 151936, 262144)
 QWEN3_6 = {"bos_token_id": 2, "pad_token_id": None, "partial_rotary_factor": 0.25, TIE: False}
 QWEN3_8 = without(QWEN3_5_4B, "mlp_only_layers") | sizes(64, 5120, 17408, 24, 4, 248320, 262144) | QWEN3_6
 QWEN3_8 = hybrid(QWEN3_8, linear_num_value_heads=48, output_gate_type="swish")
+QWEN4 = QWEN4_35B | {"bos_token_id": 2, "pad_token_id": None, "output_router_logits": False}
+QWEN4 |= {"mtp": {"hybrid": True, "layer_types": ["full_attention"], "num_hidden_layers": 1}}
+FLASH_NEXT = hybrid(QWEN4, num_hidden_layers=48, hidden_size=2560, num_attention_heads=24, linear_num_value_heads=48)
+FLASH_NEXT |= {"num_experts": 512, "num_experts_per_tok": 10, "hc_lowrank": 320, "max_position_embeddings": 262144}
+FLASH_NEXT |= {"moe_intermediate_size": 640, "shared_expert_intermediate_size": 640}
+FLASH_NEXT |= {"ple_embed_dim": 2560, "ngram_vocab_size_base": 20_000_000}
 DELTA_NET = {"tokenizer_class": "Qwen2Tokenizer", "served_in": "bf16"}
 FLOAT32 = {"A_log": "float32", "linear_attn.norm.weight": "float32"}  # in Qwen3.5, not in 3.6
 
@@ -354,6 +360,15 @@ LISTED = {
         qwen3_5_moe(40, 2048, 16, 32, 256, 8, 512, output_router_logits=False, **QWEN3_6),
         stacked=("model.", "mtp."),
         **DELTA_NET,
+    ),
+    "Qwen3.8-Flash-Next": Listed(
+        125.7,  # without the n-gram table, like the next
+        qwen_with_images("qwen4_exp", "Qwen4Exp", FLASH_NEXT, language_model_only=False),
+        stacked=("model.", "mtp."),
+        **DELTA_NET,
+    ),
+    "Qwen4-35B-A3B": Listed(
+        35.04, qwen_with_images("qwen4_moe", "Qwen4Moe", hybrid(QWEN4)), stacked=("model.", "mtp."), **DELTA_NET
     ),
     "SmolVLM-256M": Listed(0.163, smolvlm(VLLAMA | {"vocab_size": 49280, "pixel_shuffle_factor": 4}), "GPT2Tokenizer"),
     "SmolVLM-2.2B": Listed(

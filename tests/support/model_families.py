@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from multimodal import as_gemma_is_published
+from multimodal import as_gemma_is_published, as_qwen4_is_published
 from safetensors.torch import load_file, save_file
 
 TWO_RANKS = {  # the learner's keys, by kind of parallelism
@@ -28,6 +28,7 @@ class Family:
     may_tie: bool = True
     wraps: str | None = None  # of a multimodal checkpoint, the row of its text model
     served_in: str = "fp32"  # the most exact precision in which vLLM's CPU build runs it
+    needs_gpu: bool = False  # vLLM's CPU build doesn't run it
     finish: Callable[[Path], object] | None = None  # makes the saved folder like a published one
 
     @property
@@ -92,6 +93,12 @@ MROPE = {"mrope_interleaved": True, "mrope_section": [2, 1, 1]}
 QWEN3_5["rope_parameters"] = {"rope_type": "default", "rope_theta": 100.0} | MROPE
 QWEN3_5_MOE = QWEN3_5 | EXPERTS | {"shared_expert_intermediate_size": 96, "full_attention_interval": 2}
 QWEN3_5_MOE["intermediate_size"] = ...  # it has no such key
+# A budget of two blocks, n-grams in the second delta net, and so many heads in the indexer that no scores tie at 0.
+QWEN4 = QWEN3_5_MOE | {"hc_count": 3, "hc_lowrank": 16, "output_gate_type": "sigmoid", "ple_layer_ids": [3]}
+QWEN4 |= {"ple_embed_dim": 64, "heads_per_ngram": 2, "ngram_vocab_size_base": 200, "split_ngram_parts": 4}
+QWEN4 |= {"indexer_n_heads": 16, "indexer_kv_heads": 1, "indexer_head_dim": 32}
+QWEN4 |= {"indexer_budget": 8, "indexer_compress_ratio": 4}
+QWEN4["rope_parameters"] = QWEN3_5["rope_parameters"] | {"partial_rotary_factor": 0.25}
 # A window shorter than the sequences, wider heads and fewer groups in the global layers, and a cap that bends logits.
 GEMMA4 = {"head_dim": 32, "global_head_dim": 64, "sliding_window": 8, "final_logit_softcapping": 2.0}
 GEMMA4 |= {"layer_types": ["sliding_attention", "full_attention"] * 2, "hidden_size_per_layer_input": 0}
@@ -128,6 +135,7 @@ FAMILIES = {
     "moonlight": Family(keys=MOONLIGHT, model_type="deepseek_v3", experts=True, latent=True, finish=with_remote_code),
     "qwen3_5_text": Family(tied=True, keys=QWEN3_5, hybrid=True, served_in="bf16"),
     "qwen3_5_moe_text": Family(keys=QWEN3_5_MOE, experts=True, hybrid=True, served_in="bf16"),
+    "qwen4_exp_text": Family(keys=QWEN4, experts=True, hybrid=True, served_in="bf16", needs_gpu=True),
 }
 
 
@@ -141,6 +149,8 @@ FAMILIES |= {
     "gemma3": wrapped("gemma3_text", as_gemma_is_published, num_hidden_layers=6, sliding_window_pattern=6),
     "qwen3_5": wrapped("qwen3_5_text"),
     "qwen3_5_moe": wrapped("qwen3_5_moe_text"),
+    "qwen4_exp": wrapped("qwen4_exp_text"),
+    "qwen4_moe": wrapped("qwen4_exp_text", as_qwen4_is_published),
     "glm4_moe_lite": Family(keys=GLM_FLASH, experts=True, latent=True, finish=with_mtp_layer),
     "gemma4_text": Family(tied=True, keys=GEMMA4),
     "gemma4_moe": Family(tied=True, keys=GEMMA4_MOE, model_type="gemma4_text", experts=True),
@@ -165,6 +175,7 @@ def families_with(**traits: bool) -> list[str]:
 
 # One of each learner: a wrapper changes only folders, unless its row has keys of its own.
 DISTINCT = [name for name, row in FAMILIES.items() if not row.wraps or row.keys]
+ON_CPUS = [name for name in DISTINCT if not FAMILIES[name].needs_gpu]  # those with engines there
 
 # The checkpoints that take images (vision_models.py), by the rows of their text models.
 WITH_IMAGES = {"llama": "idefics3", "qwen3": "qwen3_vl", "qwen3_5_text": "qwen3_5", "qwen3_5_moe_text": "qwen3_5_moe"}

@@ -20,6 +20,8 @@ OUTER = {
     },
     "qwen3_5": _QWEN,
     "qwen3_5_moe": _QWEN,
+    "qwen4_exp": _QWEN,
+    "qwen4_moe": _QWEN,
     "qwen3_vl": {"vision_config": _QWEN["vision_config"] | {"depth": 4, "deepstack_visual_indexes": [0, 1, 2]}},
     "qwen2_5_vl": {"vision_config": _QWEN_VISION | {"depth": 2, "out_hidden_size": 128} | _WINDOWS},
     "gemma4": {"vision_config": _SIGLIP | _GEMMA4_VISION, "audio_config": None},
@@ -43,7 +45,8 @@ def wrap(folder: Path, model_type: str) -> Path:
         keys = {key: value for key, value in keys.items() if key != "model_type"}
         keys["rope_parameters"] |= MROPE.get(model_type, {})
     tied = text.config.tie_word_embeddings
-    config = AutoConfig.for_model(model_type, text_config=keys, tie_word_embeddings=tied, **OUTER[model_type])
+    saved_as = "qwen4_exp" if model_type == "qwen4_moe" else model_type  # which every tested release has
+    config = AutoConfig.for_model(saved_as, text_config=keys, tie_word_embeddings=tied, **OUTER[model_type])
     model = AutoModelForImageTextToText.from_config(config)
     with torch.no_grad():
         for param in model.parameters():
@@ -52,7 +55,7 @@ def wrap(folder: Path, model_type: str) -> Path:
     model.lm_head.load_state_dict(text.lm_head.state_dict())
     (file := folder / "model.safetensors").unlink()
     model.save_pretrained(folder)
-    if model_type.startswith("qwen3_5"):
+    if model_type.startswith(("qwen3_5", "qwen4")):
         mtp = {"mtp.fc.weight": torch.randn(8, 16), "mtp.layers.0.input_layernorm.weight": torch.randn(8)}
         tensors = {name: tensor.clone() for name, tensor in load_file(file).items()}
         save_file(tensors | mtp, file, metadata={"format": "pt"})
@@ -70,6 +73,17 @@ def as_gemma_is_published(folder: Path) -> Path:
     text |= {"model_type": "gemma3_text", "rope_scaling": {"factor": 8.0, "rope_type": "linear"}}
     keys = {key: value for key, value in keys.items() if (key, value) != ("tie_word_embeddings", True)}
     (folder / "config.json").write_text(json.dumps(keys | {"text_config": text, "eos_token_id": [1]}, indent=2))
+    return folder
+
+
+def as_qwen4_is_published(folder: Path, always: bool = False) -> Path:
+    """Rename its preview's classes, if this release of transformers can load the result."""
+    from transformers import CONFIG_MAPPING
+
+    if not always and "qwen4_moe" not in CONFIG_MAPPING:
+        return folder
+    text = (folder / "config.json").read_text().replace("qwen4_exp", "qwen4_moe").replace("Qwen4Exp", "Qwen4Moe")
+    (folder / "config.json").write_text(text.replace("indexed_attention", "full_attention"))
     return folder
 
 

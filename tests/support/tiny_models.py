@@ -9,6 +9,7 @@ from multimodal import wrap
 
 VOCABULARY = 51  # odd, so that tensor-parallel shards are padded
 BUFFERS = ("e_score_correction_bias", "layer_scalar")  # stored, but never trained
+BUFFERS += ("index_qk_proj.weight", "indexer.q_layernorm.weight", "indexer.k_layernorm.weight")
 SHAPE = {
     "hidden_size": 128,  # heads of 32: the smallest that vLLM serves on a CPU
     "intermediate_size": 96,
@@ -49,6 +50,21 @@ def config_only(folder: Path, positions: int = 8192) -> Path:
     return folder
 
 
+def _keep_ngram_scores_from_zero(decoder) -> None:
+    """Their gate takes a root, whose slope near 0 amplifies float32's rounding, in transformers too. So all tokens
+    get a common feature, with which the keys of every other stream agree, and those of the rest disagree."""
+    layer, hidden = decoder.layers[decoder.config.ple_layer_ids[0] - 1].ple, decoder.config.hidden_size
+    decoder.embed_tokens.weight[:, 0] = 0.5
+    for name, param in decoder.layers.named_parameters():
+        if name.removesuffix(".weight").endswith(("out_proj", "o_proj", "down_proj")):  # no block writes to it
+            param[..., 0, :] = 0
+    layer.norm_query.weight[::hidden] = 5 if layer.layer_idx else 0  # by then, the other features have grown
+    layer.ple_embedding.ngram_embedding.weight[:, 0] = 1
+    layer.key_proj.weight[::hidden, 0] = 1
+    layer.key_proj.weight[:: 2 * hidden, 0] = -1
+    layer.norm_key.weight[::hidden] = 1
+
+
 def _save(folder: Path, model_type: str, seed: int, keys: dict[str, object]) -> None:
     from transformers import AutoConfig, AutoModelForCausalLM
 
@@ -72,5 +88,7 @@ def _save(folder: Path, model_type: str, seed: int, keys: dict[str, object]) -> 
                 buffer.copy_(torch.randn_like(buffer) * 0.1)
             elif name.endswith("layer_scalar"):
                 buffer.uniform_(0.6, 1.2)
+        if model_type == "qwen4_exp_text":
+            _keep_ngram_scores_from_zero(model.model)
     model.save_pretrained(folder)
     arithmetic.tokenizer().save_pretrained(folder)

@@ -134,13 +134,14 @@ def _shows_gross_error(ratios: list[Ratio]) -> bool:
 def trial_learner(learner: Learner) -> Iterator[Learner]:
     """Provide the learner with SFT's loss, on the head that its recipe takes. The random state is kept.
 
-    The routers' auxiliary loss is off, since it is in the gradient but not in the loss.
+    The routers' auxiliary loss is off, since it is in the gradient but not in the loss. So are Qwen4's selection and
+    rounding of keys and the infinite slope of its n-grams' gate, which finite differences can't follow.
     """
     learner = copy(learner)
     # The first takes the head with the fused loss, and the second the head that computes the logits twice.
     learner.recipe = SFT if is_per_token(learner.recipe) else SFT.model_copy(update={"ratio": "sequence_token"})
     config, tracker = learner.policy.module.config, get_cuda_rng_tracker()
-    during: dict[str, Any] = {"router_aux_loss": 0.0, "moe_aux_loss_coeff": 0.0}
+    during: dict[str, Any] = {"router_aux_loss": 0.0, "moe_aux_loss_coeff": 0.0, "is_smooth": True}
     before, random_states = {name: vars(config)[name] for name in during}, tracker.get_states()
     vars(config).update(during)
     try:

@@ -24,6 +24,7 @@ from megarl.ops.epilogue import policy_epilogue
 from megarl.ops.linear import linear_logprob
 from megarl.ops.linear_loss import linear_loss
 from megarl.ops.rules import Rule
+from megarl.ops.sparse_attention import sparse_attention
 from megarl.runtime.libraries.patches import patched
 from megarl.runtime.messages.error_text import typed_line
 
@@ -216,6 +217,24 @@ def recurrent_errors(mixer: Any, layout: str, device: torch.device) -> Errors:
         of_kernel = _against_the_host(partial(with_loss, kernel), inputs, device)
         errors += [(f"{name}'s {quantity}", size) for quantity, size in of_kernel]
     return errors
+
+
+def sparse_errors(shape: AttentionShape, most_keys: int, mesh: Mesh) -> Errors:
+    """Compare sparse attention on lists of random keys: the shortest, the longest, and some that end within a tile."""
+    generator = torch.Generator().manual_seed(0)
+    heads, groups = (max(count // mesh.tp_size, 1) for count in (shape.num_attention_heads, shape.num_query_groups))
+    counts = torch.tensor([1, 2, 15, 17, 65, most_keys - 1, most_keys, most_keys]).clamp(1, most_keys).int()
+    listed = torch.rand(len(counts), 2 * most_keys, generator=generator).argsort()[:, :most_keys].int()
+    sizes = {"query": (len(counts), heads), "key": (2 * most_keys, groups), "value": (2 * most_keys, groups)}
+    inputs = {name: torch.randn(*size, shape.head_dim, generator=generator).bfloat16() for name, size in sizes.items()}
+    direction = torch.randn(inputs["query"].shape, generator=generator)
+
+    def attend(query: Tensor, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
+        lists = listed.to(query.device), counts.to(query.device)
+        output = sparse_attention(query, key, value, *lists, shape.head_dim**-0.5)
+        return output, (output.float() * direction.to(query.device)).sum()
+
+    return _against_the_host(attend, inputs, mesh.device)
 
 
 def _against_the_host(

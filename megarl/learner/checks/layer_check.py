@@ -208,7 +208,8 @@ class _Trial:
     def _call(self, layer: Any, hidden: Tensor, **changes: Any) -> Tensor:
         arguments: dict[str, Any] = self._arguments | changes
         del arguments["hidden_states"]
-        if context := arguments.get("context"):  # Gemma 4's layers write to it
+        context: Any = arguments.get("context")
+        if hasattr(context, "keys_and_values"):  # Gemma 4's layers write to it
             arguments["context"] = replace(context, keys_and_values={**context.keys_and_values})
         router = getattr(layer.mlp, "router", None)
         with patched(router, "TopKRouter.router_replay", self._choice) if router else nullcontext():
@@ -321,6 +322,7 @@ def _build_reference(learner: Learner, place: int, index: int) -> Stage:
     hf_config = for_length(read_hf_config(learner.config.model.path), learner.config.rope_tokens)
     config, builder = transformer_config(hf_config, options, "fp32"), builder_of(learner.arch)
     config.perform_initialization = False
+    config.is_smooth = learner.policy.module.config.is_smooth
     virtual_stage = place if len(learner.policy.chunks) > 1 else None
     block = builder.block_spec(config, virtual_stage)
     spec = block.layer_specs[index]

@@ -66,7 +66,10 @@ def mismatch_limit(config: Config, sampling: RolloutConfig | EvalConfig | None =
     The limit is rollout.max_logprob_difference, or else a default for the precision and the temperature. It is
     infinite if `sampling`, the config section by which the responses were sampled, passes `is_truncated`.
     """
-    precision = "fp8" if config.rollout.fp8_setting else config.model.precision
+    # Both sides round to NVFP4, but a small difference of two keys can round to a large one.
+    precision = (
+        "fp8" if config.rollout.fp8_setting or config.rollout.kv_cache_dtype == "nvfp4" else config.model.precision
+    )
     temperature = min(used_temperature(config.rollout.temperature), 1)
     limit = config.rollout.max_logprob_difference or _limit_at_temperature(LIMITS[precision], temperature)
     return math.inf if sampling and is_truncated(sampling) else limit

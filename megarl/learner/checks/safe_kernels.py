@@ -17,6 +17,7 @@ from megarl.learner.checks.kernel_check import (
     fault_of,
     loss_errors,
     recurrent_errors,
+    sparse_errors,
 )
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage, check_options
@@ -77,6 +78,7 @@ class SafeKernels:
             if tree_fault:
                 obstacle = tree_fault
                 self.replacements.append(f"{tree_fault}; using learner.share_prompts=false, which is slower")
+            self._check_sparse_attention(arch)
             self._check_loss(stage, arch)
         if self.learner.share_prompts:
             self.no_sharing_reason = obstacle
@@ -109,6 +111,11 @@ class SafeKernels:
         trials = [partial(recurrent_errors, mixer, layout, self._mesh.device) for mixer in mixers[:1]]
         return [partial(fault_of, trial, self.shares, RECURRENT_TOLERANCE) for trial in trials]
 
+    def _check_sparse_attention(self, arch: Architecture) -> None:
+        if arch.key_budget and arch.attentions and self._precision != "fp32":
+            trial = partial(sparse_errors, arch.attentions[0], arch.key_budget, self._mesh)
+            self._fall_back_on_torch("sparse", "sparse attention", [partial(fault_of, trial, self.shares)])
+
     def _check_loss(self, stage: Stage, arch: Architecture) -> None:
         columns = arch.padded_vocab_size(self._mesh.tp_size) // self._mesh.tp_size
         options = token_rule(self._recipe), arch.logit_soft_cap, self._temperature, stage.config.params_dtype
@@ -140,7 +147,7 @@ class SafeKernels:
 
 def _attention_kernel(stage: Stage, arch: Architecture) -> str:
     """Return the key in _ATTENTION_NAMES of the fastest kernel that any of the model's layers has."""
-    if stage.config.with_transformer_engine:
+    if stage.config.with_transformer_engine and not arch.key_budget:
         return "fused"
     fits = any(fits_varlen(shape.head_dim, arch.sinks) for shape in arch.attentions)
     return "varlen" if fits and stage.config.with_varlen_attention and stage.config.bf16 else "masked"

@@ -70,7 +70,8 @@ def to_hf(
     merges: bool = True,
 ) -> str:
     """Write a Hugging Face folder, and return a line that says what was written. Adapters are merged into their base
-    model: `base_model`, or else the run's. Without `merges`, they go to the subfolder adapter/."""
+    model: `base_model`, or else the run's. Without `merges`, they go to the subfolder adapter/. Qwen4's n-gram
+    table comes from the base model too."""
     checkpoint = find_checkpoint(source)
     shards = open_verified(checkpoint, mesh)
     hf_folder = checkpoint / "hf"
@@ -78,10 +79,10 @@ def to_hf(
     arch, dtypes = architecture(hf_config), stored_dtypes(shards)
     precision = precision or _precision_of(checkpoint, dtypes)
     about = {"source": str(checkpoint), "source_verified": how_verified(checkpoint)}
-    if base_model and not has_adapters(shards):
+    if base_model and not (has_adapters(shards) or arch.ngrams):
         raise UserError(f"{checkpoint} holds a whole model, not adapters; leave out --base-model")
     base, lora, initial, rounding = base_of(checkpoint, base_model) if has_adapters(shards) else (None, None, None, "")
-    carried = len(carried_tensors(base or hf_folder))
+    carried = len(carried_tensors(base or hf_folder, base_model))
     model = _empty_model(hf_config, "bf16" if dtypes == {torch.bfloat16} else "fp32", mesh)  # rounds nothing
     if base and lora:
         base_files = checked_files(model, arch, base, initial, rounding)
@@ -103,8 +104,8 @@ def to_hf(
     )
     with new_folder(out) as written:
         planned = to_store(_in_precision(outline, precision, is_merged=False), arch)
-        save_hf_model(written, hf_folder, planned, carried_from=base, read_layer=read_layer)
-        compare_carried(base or hf_folder, written)
+        save_hf_model(written, hf_folder, planned, carried_from=base, read_layer=read_layer, table_in=base_model)
+        compare_carried(base or hf_folder, written, base_model)
         if lora and not merges:
             with layered.loaded(None, load):  # trained tokens are saved as whole rows of the embedding
                 save_adapters(written / "adapter", model, arch, lora, mesh, str(base))

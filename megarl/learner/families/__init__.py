@@ -7,6 +7,7 @@ from megarl.learner.families.gemma4 import Gemma4Builder
 from megarl.learner.families.gpt_oss import GptOssBuilder
 from megarl.learner.families.nemotron_h import NemotronHBuilder
 from megarl.learner.families.qwen3_5 import Qwen3_5Builder
+from megarl.learner.families.qwen4 import Qwen4Builder
 from megarl.models.architecture import Architecture
 from megarl.models.families.deepseek_v3 import DeepseekV3
 from megarl.models.families.gemma3 import Gemma3
@@ -14,6 +15,7 @@ from megarl.models.families.gemma4 import Gemma4
 from megarl.models.families.gpt_oss import GptOss
 from megarl.models.families.nemotron_h import NemotronH
 from megarl.models.families.qwen3_5 import Qwen3_5
+from megarl.models.families.qwen4 import Qwen4
 
 BUILDERS: dict[type[Architecture], type[Builder]] = {
     Architecture: Builder,
@@ -23,6 +25,7 @@ BUILDERS: dict[type[Architecture], type[Builder]] = {
     GptOss: GptOssBuilder,
     NemotronH: NemotronHBuilder,
     Qwen3_5: Qwen3_5Builder,
+    Qwen4: Qwen4Builder,
 }
 
 

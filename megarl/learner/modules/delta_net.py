@@ -104,17 +104,26 @@ def _with_plain_strides(_: torch.nn.Module, inputs: tuple[Tensor]) -> Tensor:
 class GatedNorm(torch.nn.Module):
     """The RMSNorm of each value head, times the SiLU of a gate. Unlike the other norms, it isn't zero-centred."""
 
+    is_sigmoid = False
+
     def __init__(self, config: TransformerConfig, hidden_size: int, eps: float) -> None:
         super().__init__()
         self.eps, self.weight = eps, torch.nn.Parameter(torch.ones(hidden_size))
 
     def forward(self, x: Tensor, gate: Tensor) -> Tensor:
-        # Each tensor-parallel rank has the gradient of its own heads. Megatron 0.19 sums those only with
-        # sequence parallelism. The weight is float32, as published, but engines round it to the activations' dtype.
+        # Each tensor-parallel rank has the gradient of its own heads.
+        # The weight is float32, as published, but engines round it to the activations' dtype.
         weight = copy_to_tensor_model_parallel_region(self.weight).to(x.dtype)
-        return gated_rms_norm(x, gate, weight, self.eps)
+        return gated_rms_norm(x, gate, weight, self.eps, self.is_sigmoid)
+
+
+class SigmoidGatedNorm(GatedNorm):
+    """The same with the gate's sigmoid, as in Qwen4."""
+
+    is_sigmoid = True
 
 
 @jit_fuser
-def gated_rms_norm(x: Tensor, gate: Tensor, weight: Tensor, eps: float) -> Tensor:
-    return (F.rms_norm(x.float(), weight.shape, weight.float(), eps) * F.silu(gate.float())).to(x.dtype)
+def gated_rms_norm(x: Tensor, gate: Tensor, weight: Tensor, eps: float, is_sigmoid: bool = False) -> Tensor:
+    gate = gate.float().sigmoid() if is_sigmoid else F.silu(gate.float())
+    return (F.rms_norm(x.float(), weight.shape, weight.float(), eps) * gate).to(x.dtype)

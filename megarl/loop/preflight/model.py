@@ -48,10 +48,14 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
     check_vocabulary(tokenizer, arch.vocab_size, path)
     if command not in OFFLINE_JOBS:
         check_stop_tokens(tokenizer, hf_config, path)
+    if config.rollout.kv_cache_dtype == "nvfp4" and not arch.key_budget:
+        raise UserError("rollout.kv_cache_dtype=nvfp4 is only for Qwen4, which is trained for it; use fp8 or auto")
     if command != "eval":
         _check_learner(config, hf_config, arch, config.learner.expert_model_parallel_size)
         _check_updates(config, arch)
     if command not in OFFLINE_JOBS:  # a Ray cluster's engines count as having GPUs
+        if config.rollout.placement != "ray":  # a cluster has its own
+            arch.check_vllm()
         arch.check_engine_layout(config.rollout.tensor_parallel_size, config.rollout.expert_parallel)
         arch.check_generation(config, on_gpu := usable_gpus() > 0 or config.rollout.placement == "ray")
         check_adapters(config if command == "train" else serving_adapter(config), arch, on_gpu)

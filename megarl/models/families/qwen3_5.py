@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from torch import Tensor
 
@@ -14,7 +14,6 @@ from megarl.types import UserError
 if TYPE_CHECKING:
     from megarl.config import Config
 
-LAYER_TYPES = ("linear_attention", "full_attention")
 LINEAR_KEYS = (
     "linear_num_key_heads",
     "linear_num_value_heads",
@@ -56,16 +55,23 @@ class Qwen3_5(Architecture):
     linear_value_head_dim: int
     linear_conv_kernel_dim: int
 
+    layer_types: ClassVar[tuple[str, ...]] = ("linear_attention", "full_attention")  # as transformers names them
     recurrent = True
     # As in Qwen's FP8 checkpoints. The gates have too few outputs for FP8 GEMMs; vLLM fuses two as in_proj_ba.
-    unquantized = ("*.in_proj_b", "*.in_proj_a", "*.in_proj_ba", "*.shared_expert_gate", "*mtp.fc")
+    unquantized: ClassVar[tuple[str, ...]] = (
+        "*.in_proj_b",
+        "*.in_proj_a",
+        "*.in_proj_ba",
+        "*.shared_expert_gate",
+        "*mtp.fc",
+    )
     stacks_experts = True
     splits_kv_heads = False  # a rank would hold scattered rows of q_proj, which a weight sync can't send
 
     @classmethod
     def read(cls, hf_config: Any, family: Family) -> dict[str, Any]:
-        if unknown := [kind for kind in hf_config.layer_types if kind not in LAYER_TYPES]:
-            raise UserError(f"config.json: layer_types has {unknown[0]}; only {' and '.join(LAYER_TYPES)}")
+        if unknown := [kind for kind in hf_config.layer_types if kind not in cls.layer_types]:
+            raise UserError(f"config.json: layer_types has {unknown[0]}; only {' and '.join(cls.layer_types)}")
         check_sizes(hf_config, (*LINEAR_KEYS, "moe_intermediate_size", "shared_expert_intermediate_size"))
         keys, values = hf_config.linear_num_key_heads, hf_config.linear_num_value_heads
         if values % keys:

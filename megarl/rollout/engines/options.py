@@ -113,13 +113,27 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
         given["max_logprobs"] = listed_tokens(rollout.top_k)
     elif config.recipe.score_centering:
         given["max_logprobs"] = config.recipe.top_logprobs
-    overrides = changes if config.data.images else engine_overrides(model, changes)
-    options |= {"hf_overrides": overrides} | given
+    of_engine, of_text_model = _ngram_options(model)
+    overrides = changes if config.data.images else engine_overrides(model, changes, **of_text_model)
+    options |= {"hf_overrides": overrides} | of_engine | given
     if rollout.quantization != "none":
         unquantized = architecture(read_hf_config(model)).unquantized if (model / "config.json").is_file() else ()
         options |= quantization_options(rollout, config.data.images, unquantized)
     schedule = draft_schedule(config, architecture(read_hf_config(model))) if most_drafts(config) else []
     return options | speculation_options(config, options, schedule)
+
+
+def _ngram_options(model: Path) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return Qwen4's further arguments, and the changes to its text model's keys; vllm_ngrams.py supplies the table.
+
+    vLLM allows the NVFP4 cache only under the multimodal class's name, so the text model's class gets that name.
+    """
+    if not is_recurrent(model) or not (ngrams := architecture(read_hf_config(model)).ngrams):
+        return {}, {}
+    name = "Qwen4MoeForConditionalGeneration"
+    classes = {name: "vllm.models.qwen4_exp:Qwen4ExpForCausalLM"}
+    of_engine = {"engram_config": {"disk_offload": True}, "model_class_overrides": classes}
+    return of_engine, {"architectures": [name], "eos_token_id": ngrams.boundary}
 
 
 def _without_image_attention(model: Path) -> dict[str, Any]:

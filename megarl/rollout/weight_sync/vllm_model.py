@@ -109,7 +109,8 @@ class EngineModel:
             name: sorted({_layer_of(parameter) for parameter in route.parameters} & staged)
             for name, route in self._routes.items()
         }
-        params_to_fill = {name: param for name, param in loader_params.items() if name not in aliases}
+        # Qwen4's n-gram table is an empty parameter: its rows stay in the files.
+        params_to_fill = {name: param for name, param in loader_params.items() if name not in aliases and param.numel()}
         self._padded_params = self._check_coverage(routes, params_to_fill)
 
     def _find_tied(

@@ -15,6 +15,7 @@ from megarl.rollout.engines.latent_attention import correct_latent_attention
 from megarl.rollout.engines.speculation import DrafterBackup, with_head
 from megarl.rollout.engines.vllm_decode_context import always_read_cache
 from megarl.rollout.engines.vllm_gpu_worker import shorten_logprob_kernels, sleep_beside_other_programs
+from megarl.rollout.engines.vllm_ngrams import connect_table, restore_offsets
 from megarl.rollout.engines.vllm_releases import find_graphs_for_all_drafts
 from megarl.rollout.engines.vllm_sealing import seal_engine
 from megarl.rollout.weight_sync.receiver import Assignment, Receiver
@@ -55,12 +56,14 @@ class Extension:
     rank: int
     device: torch.device
     vllm_config: Any
+    model_runner: Any
     get_model: Any
     get_draft_model: Any
     _sync_receiver: Receiver | None = None
 
     def prepare_sync(self, manifest: dict[str, Any]) -> None:
         """Trace the model's loaders."""
+        connect_table(self.get_model(), self.vllm_config.model_config)
         draft_model = self.get_draft_model() if self.vllm_config.speculative_config else None
         model = with_head(self.get_model(), draft_model if manifest["mtp"] else None)
         self._sync_drafter = DrafterBackup(None if manifest["mtp"] else draft_model, model)
@@ -94,6 +97,7 @@ class Extension:
         self._sync_verifier.forget(self._sync_receiver.only_adapters)
         receipt = self._sync_receiver.receive()
         self._sync_drafter.restore()
+        restore_offsets(getattr(self.model_runner, "model_state", None))
         if self.device.type == "cuda":
             torch.cuda.empty_cache()  # the KV cache is about to need what staging took
         return receipt

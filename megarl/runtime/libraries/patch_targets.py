@@ -34,6 +34,7 @@ def torch(module: str, *codes: str, always: bool = True) -> Target:
     return Target("torch", module, uses=tuple(("", code) for code in codes), always=always)
 
 
+_STAGED = "models.qwen4_exp.nvidia.host_staged_embedding"
 TARGETS = {
     # Megatron: every run.
     "_grad_accum_fusion_available": megatron(
@@ -221,6 +222,14 @@ TARGETS = {
             ("models.gpt.gpt_model:GPTModel.forward", "extra_block_kwargs or {}"),
         ),
     ),
+    # Megatron: Qwen4.
+    "Attention._get_core_attention_extra_kwargs": megatron(
+        "transformer.attention",
+        uses=(
+            ("Attention.forward_pre_attn_and_core_attn", "self._get_core_attention_extra_kwargs(hidden_states"),
+            ("Attention._run_core_attention", "packed_seq_params=packed_seq_params, **extra_kwargs"),
+        ),
+    ),
     # Megatron: MLA.
     "MLASelfAttention._resolve_qk_norm_config": megatron(
         "transformer.multi_latent_attention",
@@ -375,6 +384,23 @@ TARGETS = {
             ("CudaGraphManager.dispatch", "key = (num_tokens, effective_loras) OR self._decode_descs.get("),
             ("CudaGraphManager.dispatch", "if _is_compatible(desc, num_reqs, num_tokens, uniform_token_count"),
         ),
+    ),
+    # vLLM: Qwen4.
+    "Qwen4ExpPLEDiskOffloadEmbedding._gather_host_rows": vllm(
+        "models.qwen4_exp.nvidia.ngram_embedding",
+        "self, ids",
+        ((f"{_STAGED}:Qwen4ExpPLEHostStagedEmbedding.stage_rows", "self._gather_host_rows(self._host_ids"),),
+        absent_in="<0.36",
+    ),
+    "Qwen4ExpPLEHostStagedEmbedding._planes": vllm(
+        _STAGED,
+        uses=(("Qwen4ExpPLEHostStagedEmbedding.stage_rows", "for staging, host in self._planes.values()"),),
+        absent_in="<0.36",
+    ),
+    "Qwen4ExpModelState.ngram_context_offsets": vllm(
+        "models.qwen4_exp.nvidia.model_state",
+        uses=(("Qwen4ExpModelState.__init__", "self.ngram_context_offsets = torch.arange(-self.ngram_context_len, 0"),),
+        absent_in="<0.36",
     ),
     # vLLM: MLA.
     "should_skip_dcp_context_attention": vllm(

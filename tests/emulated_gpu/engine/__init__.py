@@ -6,7 +6,7 @@ CuMemAllocator run unchanged.
     interpreter.py   Triton's interpreter, which runs vLLM's own Triton kernels
     kernels.py       how a stand-in is launched; the compiled kernels that vLLM also has for CPUs
     torch_kernels.py the elementwise ones among those, in torch
-    attention.py, fp8.py, experts.py   the other compiled kernels
+    attention.py, fp8.py, experts.py, qwen4.py   the other compiled kernels
 """
 
 import sys
@@ -28,9 +28,9 @@ def install(values=True, alone=False):
     dynamo = torch.compile
     emulated_gpu.install_cuda(values, alone)
     sys.path.append(str(emulated_gpu.SITE))  # for ml_dtypes, also where the ranks lack Transformer Engine
-    from emulated_gpu.engine import attention, experts, fp8, interpreter, kernels, platform, sleep
+    from emulated_gpu.engine import attention, experts, fp8, interpreter, kernels, platform, qwen4, sleep
 
     platform.install(dynamo)
-    for part in (sleep, interpreter, kernels, attention, fp8, experts):
+    for part in (sleep, interpreter, kernels, attention, fp8, experts, qwen4):
         part.install()
     platform.limit_cache()

@@ -52,6 +52,10 @@ def _with_bf16(interpreter):
         return dtypes[scalar.name]
 
     def converted(data, source, target, rounding):
+        if (source, target) == (tl.float32, tl.float8e4nv):  # its own rounding loses a carry into the exponent
+            return data.clip(-448, 448).astype(ml_dtypes.float8_e4m3fn).view(np.uint8)
+        if (source, target) == (tl.float8e4nv, tl.float32):
+            return data.view(ml_dtypes.float8_e4m3fn).astype(np.float32)
         if 8 in (source.primitive_bitwidth, target.primitive_bitwidth):
             return convert(data, source, target, rounding)
         return data.astype(dtype_of(target))
@@ -69,6 +73,23 @@ def _patching_once(interpreter):
     tl.extra.libdevice.log1p = lambda x: tl.log(1 + x)  # for the residual distribution after a sampled draft
     tl.extra.libdevice.expm1 = lambda x: tl.exp(x) - 1  # for TRL's loss in the step benchmark
     interpreter._patch_lang = lambda _: SimpleNamespace(restore=lambda: None)
+
+
+def _with_booleans(interpreter):
+    """It fails on an argument that is a bool."""
+    import triton.language as tl
+
+    convert = interpreter._implicit_cvt
+
+    def converted(argument):
+        is_bool = isinstance(argument, bool)
+        return (
+            tl.tensor(interpreter.TensorHandle(np.array([argument]), tl.int1), tl.int1)
+            if is_bool
+            else convert(argument)
+        )
+
+    interpreter._implicit_cvt = converted
 
 
 def _constexprs(kernel):
@@ -92,6 +113,7 @@ def install():
     driver.set_active(_driver())
     _on_the_device(interpreter)
     _with_bf16(interpreter)
+    _with_booleans(interpreter)
     _patching_once(interpreter)
     builder = interpreter.interpreter_builder  # its overflow checks are slow, and act only in debug mode
     builder.options = dataclasses.replace(builder.options, sanitize_overflow=False)

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
-from model_families import DISTINCT, FAMILIES, TWO_RANKS
+from model_families import FAMILIES, ON_CPUS, TWO_RANKS
 from tiny_models import make_model
 
 pytestmark = [pytest.mark.processes, pytest.mark.full]
@@ -15,7 +15,7 @@ MORE_LAYOUTS = {"qwen2": [{}], "qwen3_moe": [WHOLE_EXPERTS], "gpt_oss": [WHOLE_E
 ENGINES = {"tp1": {}, "tp2": {"tensor_parallel_size": 2}}
 ENGINES["tp2-disaggregated"] = ENGINES["tp2"] | {"placement": "disaggregated"}
 # Every family is sharded, which is the harder case; test_families.py syncs each into an engine of one worker.
-CASES = [(family, "tp2") for family in DISTINCT]
+CASES = [(family, "tp2") for family in ON_CPUS]
 CASES += [("qwen2", "tp1"), ("qwen3_moe", "tp1"), ("qwen3_moe", "tp2-disaggregated")]
 
 

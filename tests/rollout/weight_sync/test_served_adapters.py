@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 from inspecting import ask, inspect_engines
-from model_families import DISTINCT, FAMILIES
+from model_families import FAMILIES, ON_CPUS
 from peft_folders import make_adapter
 
 from megarl.config import parse_config
@@ -62,7 +62,7 @@ class Served:
 
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=() if name == "glm4_moe" else pytest.mark.full) for name in DISTINCT]
+    "name", [pytest.param(name, marks=() if name == "glm4_moe" else pytest.mark.full) for name in ON_CPUS]
 )
 def test_an_engine_computes_the_learners_policy_also_after_sleep(name, tiny_model, mesh, tmp_path, without_torchvision):
     family, size = (
