@@ -10,6 +10,7 @@ from rich.table import Table
 
 from megarl.config import Config
 from megarl.config.learner import LoraConfig
+from megarl.config.model_rules import check_training
 from megarl.data.sft.limits import token_limits
 from megarl.models.architecture import Architecture
 from megarl.planner.disk import disk_bytes
@@ -32,7 +33,7 @@ def plan_offline(options: argparse.Namespace, config: Config, arch: Architecture
     layouts = [*offline_layouts(config, arch, options.gpus, gpu, lengths)]
     fitting = ranked([layout for layout in layouts if layout.refusal is None])
     if not layouts:  # a setting may rule out every layout
-        arch.check_training(config)
+        check_training(arch, config)
     if not fitting:
         closest = min(layouts, key=lambda layout: update_gib(layout.memory), default=None)
         why = closest.refusal if closest else "no parallel layout uses this number of GPUs"

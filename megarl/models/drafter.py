@@ -7,15 +7,12 @@ draft. DFlash and DSpark draft a whole block in one pass.
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from megarl.models.architecture import Architecture
 from megarl.models.storage.hub import download, is_hub_id
 from megarl.runtime.files import read_json
 from megarl.types import UserError
-
-if TYPE_CHECKING:
-    from megarl.config import Config
 
 WEIGHT_FILES = ("*.safetensors", "pytorch_model*.bin", "mask_embedding.pt")
 DSPARK_CLASSES = ("DSparkDraftModel", "Qwen3DSparkModel", "Gemma4DSparkModel")  # DeepSeek's DFlash names them too
@@ -38,20 +35,6 @@ class DraftModel:
     @property
     def input_features(self) -> int:
         return (len(self.policy_layers) or 3) * self.policy_sizes["hidden_size"]
-
-
-def drafter_of(config: Config) -> DraftModel | None:
-    """Return the config's drafter, if any. Of a hub model, this fetches only the small files. Raises UserError."""
-    return read_drafter(config.rollout.drafter) if config.rollout.drafter else None
-
-
-def most_drafts(config: Config) -> int:
-    """Return the most tokens that engines draft in a step, from any source; 0 without speculative decoding."""
-    drafter = drafter_of(config)
-    if config.rollout.speculative_tokens or not drafter:
-        return config.rollout.speculative_tokens
-    usual = USUAL_DRAFTS[drafter.method]
-    return min(usual, drafter.block or usual)
 
 
 def drafter_folder(name: str, *, weights: bool = True) -> Path:

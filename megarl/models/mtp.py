@@ -8,7 +8,6 @@ import math
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from megarl.models.families.qwen3_5 import Qwen3_5
 from megarl.models.family import architecture, read_hf_config
@@ -18,19 +17,11 @@ from megarl.models.storage.weight_files import listed, stored_tensors
 from megarl.models.weights import Manifest
 from megarl.types import UserError
 
-if TYPE_CHECKING:
-    from megarl.config import Config
-
 KEY = "rollout.speculative_tokens"
 
 
-def uses_head(config: Config) -> bool:
-    """Return whether engines draft with an MTP head. Without one or a drafter, their drafts are n-grams."""
-    return bool(config.rollout.speculative_tokens) and not config.rollout.drafter and _has_head(config.model.path)
-
-
 @cache
-def _has_head(folder: str) -> bool:
+def has_head(folder: str) -> bool:
     """Fine-tuned checkpoints often keep the head in config.json, but not in their weight files."""
     try:
         names = head_shapes(folder).keys()

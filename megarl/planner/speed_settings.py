@@ -11,14 +11,14 @@ from typing import Any
 
 from megarl.config import Config
 from megarl.config.contradictions import contradictions
+from megarl.config.decode_context import check_decode_context, decode_context_size
+from megarl.config.drafts import drafter_of, most_drafts, uses_head
 from megarl.config.engine_hardware import FP8_BLOCKS, FP8_CORES, engine_refusal
 from megarl.config.mistakes import validated
+from megarl.config.model_rules import check_generation
 from megarl.config.overrides import apply_overrides
 from megarl.config.quantization import check_shapes
 from megarl.models.architecture import Architecture
-from megarl.models.decode_context import check_decode_context, decode_context_size
-from megarl.models.drafter import drafter_of, most_drafts
-from megarl.models.mtp import uses_head
 from megarl.planner.drafts import USUAL_DRAFTS
 from megarl.recipes.validation import mismatch_correction
 from megarl.types import UserError
@@ -144,7 +144,7 @@ def with_overrides(config: Config, overrides: Overrides) -> Config:
 
 def check_engines(run: Run) -> None:
     """Raise UserError if vLLM has no kernels for the run's model with its settings."""
-    run.arch.check_generation(run.config, on_gpu=bool(run.capability))
+    check_generation(run.arch, run.config, on_gpu=bool(run.capability))
     check_shapes(run.config.rollout, run.arch)
     if run.config.rollout.decode_context_parallel_size != "auto":  # which would print a note
         check_decode_context(run.config, run.arch, on_gpu=bool(run.capability))

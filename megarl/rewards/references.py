@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from fractions import Fraction
 from itertools import combinations
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from megarl.rewards.countdown import parse_reference
 from megarl.rewards.math import fast_verdict, reference_answer
@@ -23,9 +23,6 @@ from megarl.runtime.chance import FALSE_ALARM, shows_more_than
 from megarl.runtime.messages.harmful import Harmful
 from megarl.runtime.messages.terminal import harmful
 from megarl.types import RewardStatus
-
-if TYPE_CHECKING:
-    from megarl.data.problems import Problem
 
 # How many distinct references of a split are checked, besides plain numbers.
 CHECKED = {"math": 5000, "math_verify": 100, "verl_math_verify": 100, "countdown": 300}
@@ -44,7 +41,20 @@ class _VerbatimOnly(str):
     """The reason for a reference that only a verbatim copy matches; with any other reason, nothing does."""
 
 
-def report_unmatchable(reward: str, split: str, problems: Iterable[Problem]) -> list[str]:
+class Answered(Protocol):
+    """What is read of a problem."""
+
+    @property
+    def id(self) -> str: ...
+    @property
+    def source(self) -> str: ...
+    @property
+    def answer(self) -> str: ...
+    @property
+    def list_items(self) -> tuple[str, ...]: ...
+
+
+def report_unmatchable(reward: str, split: str, problems: Iterable[Answered]) -> list[str]:
     """Return one warning per source with a few such references. More are harmful."""
     counts: dict[str, Counter[str]] = defaultdict(Counter)  # source -> reference -> its number of rows
     sources: dict[str, dict[str, str]] = defaultdict(dict)  # source -> reference -> its first row

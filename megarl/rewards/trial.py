@@ -6,7 +6,6 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable
 from itertools import islice
-from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -19,9 +18,6 @@ from megarl.runtime.messages.harmful import Harmful
 from megarl.runtime.messages.log import ADVICE
 from megarl.runtime.messages.terminal import harmful, warn
 from megarl.types import Prompt, RewardStatus, UserError
-
-if TYPE_CHECKING:
-    from megarl.data.problems import Problem
 
 CHECKER = "generated_checker"  # the column of a program that accepts several right outputs
 FORMS = (  # of a response, as rewards commonly ask for them
@@ -38,17 +34,6 @@ _OF_THE_CODE = re.compile(
 _MISSING_KEY = re.compile(r"KeyError[^:]*: '(.*)'")
 MOST_KINDS = 16
 MOST_SOLUTIONS = 3  # of one row that are tried: sets with many have some for an older Python
-
-
-def first_of_each_kind(problems: Iterable[Problem]) -> list[Prompt]:
-    """Return the first problem of each set and data_source: a reward may know only some of these."""
-    first: dict[tuple[str, str], Prompt] = {}
-    for problem in problems:
-        if (kind := (problem.source, problem.data_source)) not in first:
-            first[kind] = problem.as_prompt()
-        if len(first) == MOST_KINDS:
-            break
-    return [*first.values()]
 
 
 def try_reward(pool: RewardPool, name: str, where: str, prompt: Prompt, size: int, steps: int) -> None:

@@ -13,15 +13,12 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, lru_cache
-from typing import TYPE_CHECKING
+from typing import Any, Protocol
 
 import psutil
 
 from megarl.runtime.fork.startup import READ_AT_LOAD
 from megarl.types import Metrics
-
-if TYPE_CHECKING:
-    from megarl.learner.mesh import Mesh
 
 GIB = 2**30
 SPARE_BYTES = GIB // 4  # of freed memory, which a rank or engine may keep between phases
@@ -94,7 +91,11 @@ def _mallinfo() -> Callable[[], _HeapInfo] | None:
     return found
 
 
-def memory_of_ranks(mesh: Mesh, lent_bytes: int = 0) -> Metrics:
+class Ranks(Protocol):
+    def gather(self, value: Any, /) -> list[Any]: ...
+
+
+def memory_of_ranks(mesh: Ranks, lent_bytes: int = 0) -> Metrics:
     """Return memory/*, the GiB held by ranks, engines and graders. Collective.
 
     Also the largest rank's GiB, the highest peak of a rank so far, and what all ranks lend the engines. Memory that

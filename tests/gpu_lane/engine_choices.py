@@ -238,9 +238,10 @@ def _model_folder(name):
 def ask(case):
     """Return what megarl says about a case before the start and, unless it refuses it, what vLLM chooses."""
     from megarl.config import load_config
+    from megarl.config.decode_context import check_decode_context
+    from megarl.config.model_rules import check_generation
     from megarl.config.quantization import check_shapes
     from megarl.loop.preflight.drafter import check_drafter
-    from megarl.models.decode_context import check_decode_context
     from megarl.models.family import architecture, read_hf_config
     from megarl.rollout.engines.adapters import adapter_options, check_adapters, policy_manifest
     from megarl.rollout.engines.engine import engine_environment
@@ -257,7 +258,7 @@ def ask(case):
     def check():
         check_engine_options(config, on_gpu=True)
         arch.check_engine_layout(config.rollout.tensor_parallel_size, config.rollout.expert_parallel)
-        arch.check_generation(config, on_gpu=True)
+        check_generation(arch, config, on_gpu=True)
         check_shapes(config.rollout, arch)
         check_decode_context(config, arch, on_gpu=True)
         check_adapters(config, arch, on_gpu=True)

@@ -17,6 +17,7 @@ from transformers import AutoModelForCausalLM
 from transformers.models.qwen4_exp import modeling_qwen4_exp
 
 from megarl.config import parse_config
+from megarl.config.model_rules import check_generation
 from megarl.config.overrides import apply_overrides
 from megarl.learner.conversion.convert import convert
 from megarl.learner.learner import Learner
@@ -155,7 +156,7 @@ def test_with_an_nvfp4_cache_it_is_transformers_with_rounded_keys_and_values(qwe
 def test_engines_that_would_compute_something_else_are_refused(qwen4_exp_text, setting, words):
     config = config_of(qwen4_exp_text, "recipe.mismatch=token_tis", setting)
     with pytest.raises(UserError, match=words):
-        architecture(read_hf_config(qwen4_exp_text)).check_generation(config, on_gpu=True)
+        check_generation(architecture(read_hf_config(qwen4_exp_text)), config, on_gpu=True)
 
 
 def test_an_older_vllm_is_refused_with_the_release_that_it_needs(qwen4_moe, monkeypatch):

@@ -10,9 +10,10 @@ from published_models import shipped
 from safetensors.torch import save_file
 
 from megarl.config import load_config
+from megarl.config.drafts import drafter_of, most_drafts
 from megarl.loop.preflight.drafter import check_drafter
 from megarl.loop.preflight.model import check_model
-from megarl.models.drafter import drafter_of, most_drafts, read_drafter
+from megarl.models.drafter import read_drafter
 from megarl.models.family import architecture, read_hf_config
 from megarl.rollout.engines.options import check_engine_options, engine_options
 from megarl.run.models import with_models

@@ -8,8 +8,9 @@ from model_families import families_with
 from published_models import MODELS
 
 from megarl.config import load_config
+from megarl.config.fp8_shapes import _unfit_features, fp8_matrices
+from megarl.config.model_rules import check_training
 from megarl.models.family import architecture, read_hf_config
-from megarl.models.fp8_shapes import _unfit_features, fp8_matrices
 from megarl.models.weights import split
 from megarl.types import UserError
 
@@ -17,7 +18,7 @@ from megarl.types import UserError
 def check(name, folder, *settings, **changes):
     (folder / "config.json").write_text(json.dumps(MODELS[name][1] | changes))
     config = load_config("quickstart", ["model.precision=fp8", "learner.world_size=8", *settings])
-    architecture(read_hf_config(folder)).check_training(config)
+    check_training(architecture(read_hf_config(folder)), config)
 
 
 @pytest.mark.parametrize("family", families_with(wraps=False))
@@ -26,7 +27,7 @@ def test_the_checked_dimensions_are_those_of_a_ranks_shards(family, request, mon
     rows = fp8_matrices(arch.layer_weights(layer, True) for layer in range(arch.num_layers))
     assert rows
     for multiple in (16, 64, 128):
-        monkeypatch.setattr("megarl.models.fp8_shapes.FP8_FEATURES", multiple)
+        monkeypatch.setattr("megarl.config.fp8_shapes.FP8_FEATURES", multiple)
         for row in rows:
             shard = split(row.layout, [torch.empty(shape) for shape in row.shapes], arch, 2)[0]
             assert _unfit_features(row, 2) in ([size for size in shard.shape if size % multiple] or [None]), row

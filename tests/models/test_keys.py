@@ -6,6 +6,7 @@ import pytest
 from model_families import REMOTE_CODE
 
 from megarl.config import parse_config
+from megarl.config.model_rules import check_generation
 from megarl.models.family import architecture, read_hf_config
 from megarl.types import UserError
 
@@ -416,11 +417,11 @@ def test_mla_is_refused_where_vllm_has_no_kernel_for_it(tmp_path):
     arch = read(tmp_path, DEEPSEEK_V3 | {"kv_lora_rank": 256})
     sections = [{"model": {"path": "m", "precision": x}, "data": {"train": "arithmetic"}} for x in ("fp32", "bf16")]
     fp32, bf16 = map(parse_config, sections)
-    arch.check_generation(bf16, on_gpu=True)
+    check_generation(arch, bf16, on_gpu=True)
     with pytest.raises(UserError, match="model.precision=fp32: vLLM's MLA kernels for GPUs"):
-        arch.check_generation(fp32, on_gpu=True)
+        check_generation(arch, fp32, on_gpu=True)
     with pytest.raises(UserError, match="needs kv_lora_rank=512 and qk_rope_head_dim=64, not 256 and 64"):
-        arch.check_generation(bf16, on_gpu=False)
+        check_generation(arch, bf16, on_gpu=False)
 
 
 def test_an_engine_size_that_vllm_would_fail_on_is_refused(qwen2, gpt_oss):
@@ -431,6 +432,6 @@ def test_an_engine_size_that_vllm_would_fail_on_is_refused(qwen2, gpt_oss):
         arch.check_engine_layout(3, expert_parallel=False)
     sections = {"model": {"path": "m"}, "data": {"train": "arithmetic"}, "rollout": {"tensor_parallel_size": 2}}
     arch = architecture(read_hf_config(gpt_oss))
-    arch.check_generation(parse_config(sections), on_gpu=True)
+    check_generation(arch, parse_config(sections), on_gpu=True)
     with pytest.raises(UserError, match="96 features to be a multiple of 32; use 1"):
-        arch.check_generation(parse_config(sections), on_gpu=False)
+        check_generation(arch, parse_config(sections), on_gpu=False)

@@ -6,6 +6,7 @@ import pytest
 import torch
 from sync_table import shipped
 
+from megarl.config.model_rules import check_training
 from megarl.learner.megatron_patches import forget_routing
 from megarl.learner.model import check_flex_dispatcher
 from megarl.types import UserError
@@ -28,7 +29,7 @@ def test_a_machine_without_it_is_refused(has_gpus, said, monkeypatch):
 def test_what_its_kernels_lack_is_refused(setting, said):
     config, arch, _ = shipped("moonlight_16b_a3b", FLEX, setting)
     with pytest.raises(UserError, match=f"^{FLEX}: .*{said}"):
-        arch.check_training(config)
+        check_training(arch, config)
 
 
 def test_its_buffer_takes_the_place_of_the_all_to_alls():

@@ -14,11 +14,11 @@ from gpu.report import Report
 from megarl.batch import Credit
 from megarl.batches.batching import RankBatch
 from megarl.batches.samples import SelectedSamples
+from megarl.config.decode_context import check_decode_context
 from megarl.learner.checks.mismatch_limits import LIMITS
 from megarl.learner.learner import Learner
 from megarl.learner.modules.routing import Routes
 from megarl.learner.scatter import scatter
-from megarl.models.decode_context import check_decode_context
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.weights import manifest
 from megarl.rollout.engines.messages import Request, Sampling

@@ -12,8 +12,9 @@ from megarl.commands.rehearsal.meter import PhaseUsage
 from megarl.commands.rehearsal.plan import Hardware, PhasePlan
 from megarl.config import Config
 from megarl.config.checkpoint_format import PER_RANK
+from megarl.config.decode_context import check_decode_context
+from megarl.config.model_rules import check_training
 from megarl.models.architecture import Architecture
-from megarl.models.decode_context import check_decode_context
 from megarl.models.family import architecture, read_hf_config
 from megarl.planner.gpus import GPUS
 from megarl.planner.memory import RESERVE
@@ -137,7 +138,7 @@ def _plan_with(config: Config, changes: Overrides, arch: Architecture, hardware:
             return None
         config.learner.data_parallel_size(hardware.ranks)
         check_sizes(config, arch)
-        arch.check_training(config)
+        check_training(arch, config)
         check_decode_context(config, arch, on_gpu=True)
         return PhasePlan(config, arch, hardware)
     except UserError:

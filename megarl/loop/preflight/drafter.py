@@ -4,8 +4,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from megarl.config import Config
+from megarl.config.drafts import drafter_of
 from megarl.models.architecture import Architecture
-from megarl.models.drafter import DraftModel, drafter_folder, drafter_of
+from megarl.models.drafter import DraftModel, drafter_folder
 from megarl.models.storage.hub import pinned_name
 from megarl.types import UserError
 

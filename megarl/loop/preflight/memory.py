@@ -13,6 +13,7 @@ from megarl.config.attention import has_fused_layers
 from megarl.config.checkpoint_format import choose_format
 from megarl.config.contradictions import contradictions
 from megarl.config.jobs import OFFLINE_JOBS
+from megarl.config.model_rules import check_training
 from megarl.models.architecture import Architecture
 from megarl.models.family import architecture, read_hf_config
 from megarl.planner.engines import state_blocks_gib
@@ -137,7 +138,7 @@ def _remedies(config: Config, arch: Architecture, options: _Options, budget_of: 
         for value in dict.fromkeys(values):
             changed = config.with_settings(**{section: {field: value}})
             with suppress(UserError):
-                arch.check_training(changed)
+                check_training(arch, changed)
                 if not any(contradictions(changed)) and refusal_of(changed, budget_of(changed)) is None:
                     remedies.append(f"{key}={value}")
                     break

@@ -7,7 +7,10 @@ import torch
 
 from megarl.config import Config, LoraConfig
 from megarl.config.attention import OWN_BACKENDS, missing_here
+from megarl.config.decode_context import check_decode_context
+from megarl.config.drafts import uses_head
 from megarl.config.jobs import OFFLINE_JOBS
+from megarl.config.model_rules import check_generation, check_training
 from megarl.config.quantization import check_shapes
 from megarl.data.chat.tokenizer import (
     check_stop_tokens,
@@ -19,9 +22,8 @@ from megarl.loop.preflight.drafter import check_drafter
 from megarl.loop.preflight.vision import check_same_images, check_vision
 from megarl.models.adapters import EXPERTS, FUSED, adapted_rows, module_of
 from megarl.models.architecture import Architecture
-from megarl.models.decode_context import check_decode_context
 from megarl.models.family import architecture, config_corrections, layers_of_stages, read_hf_config
-from megarl.models.mtp import check_head, uses_head
+from megarl.models.mtp import check_head
 from megarl.models.storage.hub import pinned_name
 from megarl.models.storage.hugging_face import HuggingFaceFiles, model_files
 from megarl.models.storage.peft import PeftAdapter
@@ -57,7 +59,7 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
         if config.rollout.placement != "ray":  # a cluster has its own
             arch.check_vllm()
         arch.check_engine_layout(config.rollout.tensor_parallel_size, config.rollout.expert_parallel)
-        arch.check_generation(config, on_gpu := usable_gpus() > 0 or config.rollout.placement == "ray")
+        check_generation(arch, config, on_gpu := usable_gpus() > 0 or config.rollout.placement == "ray")
         check_adapters(config if command == "train" else serving_adapter(config), arch, on_gpu)
         check_decode_context(config, arch, on_gpu)
         check_shapes(config.rollout, arch)
@@ -148,7 +150,7 @@ def _check_learner(config: Config, hf_config: Any, arch: Architecture, expert_pa
         expert_parallel_size,
         learner.virtual_pipeline_model_parallel_size,
     )
-    arch.check_training(config)
+    check_training(arch, config)
     options = learner.megatron or learner.megatron_ddp or learner.megatron_optimizer
     if options or learner.precision_aware_optimizer or learner.optimizer_cpu_offload or torch.cuda.is_available():
         with without_wandb():

@@ -1,11 +1,13 @@
 """The checks of a run's reward against its problems."""
 
+from collections.abc import Iterable
 from functools import partial
 
 from megarl.config import Config
 from megarl.config.jobs import OFFLINE_JOBS
 from megarl.config.tasks import naming
 from megarl.data.loading import Splits
+from megarl.data.problems import Problem
 from megarl.data.tasks import each_task
 from megarl.loop.preflight.services import check_python, impatient, unless_down
 from megarl.loop.preflight.task_validation import TestedRows, check_code_rows
@@ -14,12 +16,12 @@ from megarl.plugins.loader import gives_scores, terms
 from megarl.rewards import needs_rows
 from megarl.rewards.countdown import parse_reference
 from megarl.rewards.references import CHECKED, report_unmatchable
-from megarl.rewards.trial import first_of_each_kind, try_reward
+from megarl.rewards.trial import MOST_KINDS, try_reward
 from megarl.run.early_checks import check_correctness
 from megarl.runtime.messages.harmful import Harmful
 from megarl.runtime.messages.log import ADVICE
 from megarl.runtime.messages.terminal import harmful, note, warn
-from megarl.types import UserError
+from megarl.types import Prompt, UserError
 
 
 def check_reward(config: Config, command: str, problems: Splits) -> TestedRows:
@@ -114,3 +116,14 @@ def _graded(config: Config, problems: Splits) -> Splits:
     """Return the splits but those that lack the ground truths which the reward needs."""
     compares = _comparing_terms(config)
     return {split: members for split, members in problems.items() if not compares or members[0].answer}
+
+
+def first_of_each_kind(problems: Iterable[Problem]) -> list[Prompt]:
+    """Return the first problem of each set and data_source: a reward may know only some of these."""
+    first: dict[tuple[str, str], Prompt] = {}
+    for problem in problems:
+        if (kind := (problem.source, problem.data_source)) not in first:
+            first[kind] = problem.as_prompt()
+        if len(first) == MOST_KINDS:
+            break
+    return [*first.values()]

@@ -4,16 +4,13 @@ are chosen from the best groups, beside shared ones."""
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from megarl.models.architecture import Architecture
 from megarl.models.families import glm4_moe
 from megarl.models.keys import Family
 from megarl.models.layouts import AttentionShape, Layout, Weight
 from megarl.types import UserError
-
-if TYPE_CHECKING:
-    from megarl.config import Config
 
 LATENT_EPS = 1e-6  # of the latents' norms, in DeepSeek's code and transformers', whatever rms_norm_eps says
 GROUP_SCORES = 2  # a group of experts ranks by the sum of so many best scores
@@ -93,15 +90,6 @@ class DeepseekV3(Architecture):
         sizes = super().sharded_sizes()
         del sizes["key-value heads"]
         return sizes | {"latent features": math.gcd(self.cached_dim, self.query_rank or 0)}  # as Megatron builds them
-
-    def check_generation(self, config: Config, on_gpu: bool) -> None:
-        if on_gpu and config.model.precision == "fp32":
-            raise UserError("model.precision=fp32: vLLM's MLA kernels for GPUs don't support it; use bf16")
-        if not on_gpu and (self.kv_rank, self.rotary_dim) != CPU_SIZES:
-            raise UserError(
-                f"model.path={config.model.path}: vLLM's MLA kernel for CPUs needs kv_lora_rank={CPU_SIZES[0]} and "
-                f"qk_rope_head_dim={CPU_SIZES[1]}, not {self.kv_rank} and {self.rotary_dim}; run the engines on GPUs"
-            )
 
     def _pair_products(self, shape: AttentionShape) -> int:
         return self.num_attention_heads * (self.head_dim + self.value_dim)

@@ -5,7 +5,7 @@ and E4B add an embedding for every layer, and their last layers reuse the keys a
 """
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor
 
@@ -13,9 +13,6 @@ from megarl.models.families.gemma3 import Gemma3
 from megarl.models.keys import Experts, Family, check_sizes
 from megarl.models.layouts import AttentionShape, Layout, ModelDims, Weight
 from megarl.types import UserError
-
-if TYPE_CHECKING:
-    from megarl.config import Config
 
 LAYER_TYPES = ("sliding_attention", "full_attention")
 PER_LAYER_KEYS = {"head_dim", "num_key_value_heads"}  # all that transformers and vLLM read for each layer
@@ -136,16 +133,6 @@ class Gemma4(Gemma3):
     def _attention_names(self, projections: str, *modules: str) -> tuple[str, ...]:
         layers = (i for i, shape in enumerate(self.shapes) if shape.projections == projections)
         return tuple(f"model.layers.{i}.self_attn.{module}.weight" for i in layers for module in modules)
-
-    def check_training(self, config: Config) -> None:
-        super().check_training(config)
-        learner, reason = config.learner, "this model's layers take embeddings, keys and values from earlier ones"
-        if config.model.precision == "fp8":
-            raise UserError("model.precision=fp8: Transformer Engine has no attention for this model's heads; use bf16")
-        if self.passes_through_layers and (stages := learner.pipeline_model_parallel_size) > 1:
-            raise UserError(f"learner.pipeline_model_parallel_size={stages}: {reason}; use tensor_model_parallel_size")
-        if self.passes_through_layers and learner.recompute == "full":
-            raise UserError(f"learner.recompute=full would lose gradients, as {reason}; use selective")
 
     def layer_activations(self, layer: int, local: bool) -> tuple[int, int]:
         """The values have a norm too. Experts add four norms, and a layer's embedding a gate, a product and a norm."""

@@ -1,15 +1,11 @@
 """gpt-oss, in bf16: experts with clamped gates, heads with sinks, and a short window in every other layer."""
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from megarl.models.architecture import Architecture
 from megarl.models.keys import Experts, Family
 from megarl.models.layouts import Layout, ModelDims, Weight
-from megarl.types import UserError
-
-if TYPE_CHECKING:
-    from megarl.config import Config
 
 CPU_FEATURES = 32  # vLLM pads other experts to a multiple of this, but not interleaved ones
 
@@ -31,23 +27,6 @@ class GptOss(Architecture):
             Weight.of("linear_proj.bias", {"o_proj.bias": (self.hidden_size,)}),
         ]
         return super().attention_weights(layer, fused_norms) + [r.under("self_attention.", "self_attn.") for r in rows]
-
-    def check_generation(self, config: Config, on_gpu: bool) -> None:
-        assert self.experts
-        size, features = config.rollout.tensor_parallel_size, self.experts.ffn_hidden_size
-        refined: Any = config.rollout.vllm.get("quantization_config") or {}
-        if config.rollout.quantization == "fp8_per_block" or refined.get("moe"):
-            # vLLM pads the experts, then zeroes what would be padding if gate and up were not interleaved.
-            key = "rollout.vllm.quantization_config.moe" if refined.get("moe") else "rollout.quantization=fp8_per_block"
-            raise UserError(
-                f"{key} is not supported for this model, whose experts vLLM would partly zero when it pads them; "
-                f"{'remove it, and ' * bool(refined.get('moe'))}use rollout.quantization=fp8_per_channel"
-            )
-        if not on_gpu and features % (size * CPU_FEATURES):
-            raise UserError(
-                f"rollout.tensor_parallel_size={size}: vLLM's kernel for CPUs needs each shard of the experts' "
-                f"{features} features to be a multiple of {CPU_FEATURES}; use 1, or run the engines on GPUs"
-            )
 
     def moe_weights(self) -> list[Weight]:
         assert self.experts

@@ -5,7 +5,7 @@ in a latent space that is narrower than the hidden states.
 """
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -14,9 +14,6 @@ from megarl.models.architecture import Architecture
 from megarl.models.keys import Experts, Family, check_sizes
 from megarl.models.layouts import AttentionShape, Layout, ModelDims, Weight
 from megarl.types import UserError
-
-if TYPE_CHECKING:
-    from megarl.config import Config
 
 MAMBA, ATTENTION, MLP, EXPERTS = "M*-E"  # as in hybrid_override_pattern
 MAMBA_KEYS = ("mamba_num_heads", "mamba_head_dim", "n_groups", "ssm_state_size", "conv_kernel")
@@ -148,19 +145,6 @@ class NemotronH(Architecture):
 
     def sharded_sizes(self) -> dict[str, int]:
         return super().sharded_sizes() | {"Mamba groups": self.n_groups}
-
-    def check_training(self, config: Config) -> None:
-        super().check_training(config)
-        tp, cp = config.learner.tensor_model_parallel_size, config.learner.context_parallel_size
-        if self.mamba_num_heads % (tp * cp):
-            raise UserError(
-                f"learner.context_parallel_size={cp} x tensor_model_parallel_size={tp} does not divide this model's "
-                f"{self.mamba_num_heads} Mamba heads; lower one of them"
-            )
-
-    def check_generation(self, config: Config, on_gpu: bool) -> None:
-        if not on_gpu and config.rollout.vllm.get("enable_prefix_caching"):
-            raise UserError("rollout.vllm.enable_prefix_caching=true: CPUs can't cache this model's states; remove it")
 
     def state_bytes(self, width: int) -> int:
         """vLLM keeps Mamba's state in float32, and the convolution's last inputs."""

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 from torch import Tensor
 
@@ -10,9 +10,6 @@ from megarl.models.architecture import Architecture
 from megarl.models.keys import Family, check_sizes
 from megarl.models.layouts import AttentionShape, Concatenated, Layout, ModelDims, QueryGroups, Shape, Weight
 from megarl.types import UserError
-
-if TYPE_CHECKING:
-    from megarl.config import Config
 
 LINEAR_KEYS = (
     "linear_num_key_heads",
@@ -131,27 +128,6 @@ class Qwen3_5(Architecture):
 
     def sharded_sizes(self) -> dict[str, int]:
         return super().sharded_sizes() | {"linear-attention key heads": self.linear_num_key_heads}
-
-    def check_training(self, config: Config) -> None:
-        super().check_training(config)
-        learner = config.learner
-        tp, cp = learner.tensor_model_parallel_size, learner.context_parallel_size
-        if self.linear_num_key_heads % (tp * cp):
-            raise UserError(
-                f"learner.context_parallel_size={cp} x tensor_model_parallel_size={tp} does not divide this model's "
-                f"{self.linear_num_key_heads} linear-attention key heads; lower one of them"
-            )
-        if learner.megatron.get("deterministic_mode"):
-            raise UserError(
-                "learner.megatron.deterministic_mode: Megatron's delta net doesn't support sequence packing in this "
-                "mode; remove it"
-            )
-
-    def check_generation(self, config: Config, on_gpu: bool) -> None:
-        if config.model.precision == "fp32":
-            raise UserError("model.precision=fp32: vLLM runs this model's linear attention only in bf16; use bf16")
-        if not on_gpu and config.rollout.vllm.get("enable_prefix_caching"):
-            raise UserError("rollout.vllm.enable_prefix_caching=true: CPUs can't cache this model's states; remove it")
 
     def state_bytes(self, width: int) -> int:
         """vLLM keeps the delta rule's state in float32, and the convolution's last inputs."""

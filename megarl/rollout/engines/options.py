@@ -7,12 +7,12 @@ from typing import Any
 import torch
 
 from megarl.config import Config
+from megarl.config.decode_context import decode_context_size
+from megarl.config.drafts import most_drafts
 from megarl.config.engine_hardware import engine_refusal
 from megarl.config.quantization import quantization_options
 from megarl.config.rollout import used_temperature
 from megarl.config.vllm_arguments import OF_PIXELS, check_known
-from megarl.models.decode_context import decode_context_size
-from megarl.models.drafter import most_drafts
 from megarl.models.family import architecture, config_corrections, is_recurrent, read_hf_config
 from megarl.models.wrappers import engine_overrides
 from megarl.monitoring.profiling import FOLDER

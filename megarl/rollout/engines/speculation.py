@@ -8,8 +8,8 @@ from typing import Any
 from torch import Tensor, nn
 
 from megarl.config import Config
-from megarl.models.drafter import drafter_of, method_of, most_drafts
-from megarl.models.mtp import uses_head
+from megarl.config.drafts import drafter_of, most_drafts, uses_head
+from megarl.models.drafter import method_of
 
 HEAD = "mtp_head"  # its name among the modules of `with_head`
 OF_HEAD = ("model_type", "architectures", "n_predict")  # keys of config.json by which vLLM builds a head

@@ -4,14 +4,10 @@ Latent attention (MLA) has one such head, the latent. The weights are sharded as
 capacity of the whole cache.
 """
 
-from typing import TYPE_CHECKING
-
+from megarl.config.sections import Config
+from megarl.models.architecture import Architecture
 from megarl.runtime.messages.terminal import note
 from megarl.types import UserError
-
-if TYPE_CHECKING:
-    from megarl.config import Config
-    from megarl.models.architecture import Architecture
 
 
 def decode_context_size(config: Config, arch: Architecture, on_gpu: bool = True) -> int:

@@ -1,9 +1,6 @@
 """Which library moves tokens to their experts: NCCL's all-to-all, or one behind Megatron's flex dispatcher."""
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from megarl.config.learner import LearnerConfig
+from megarl.config.learner import LearnerConfig
 
 
 def flex_backend(learner: LearnerConfig) -> str | None:

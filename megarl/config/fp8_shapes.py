@@ -2,13 +2,10 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
 
+from megarl.config.learner import LearnerConfig
 from megarl.models.layouts import Weight
 from megarl.types import UserError
-
-if TYPE_CHECKING:
-    from megarl.config.learner import LearnerConfig
 
 FP8_FEATURES = 16  # an FP8 GEMM's sizes are multiples of it
 _TP, _EXPERT_TP = "tensor_model_parallel_size", "expert_tensor_parallel_size"
