@@ -28,7 +28,9 @@ def load_tasks(config: Config, command: str, begun: Origins | None = None) -> Lo
     if command == "eval" or "eval" not in problems and not config.data.eval:
         return problems
     held_out, has_answers = HeldOutProblems(), command not in OFFLINE_JOBS
-    if "eval" in problems:
+    if command in OFFLINE_JOBS and "eval" in problems and problems["eval"].digests == problems["train"].digests:
+        warn(ADVICE, "data.validation names the rows of data.train, so its loss is not held out", "data.validation")
+    elif "eval" in problems:
         held_out.add(config, problems["eval"], has_answers)
     if command in OFFLINE_JOBS and config.data.eval:  # on which its model will be evaluated
         try:

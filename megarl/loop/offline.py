@@ -162,5 +162,5 @@ def load_rows(job: Job, data: CheckedData) -> tuple[Demonstrations, Demonstratio
         held_out = Demonstrations(config, tokenizer, problems["eval"], "eval", data.selections["eval"])
         say(f"validation: {held_out}")
     elif config.data.eval:
-        say(f"{config.run.job} doesn't evaluate on data.eval; for a validation loss, set data.validation")
+        say(f"{config.run.job} doesn't evaluate on data.eval; for a validation loss, set data.validation in a new run")
     return train, held_out

@@ -1,4 +1,4 @@
-"""The formats of stored folders, and their migration. No other module knows what an earlier release has written.
+"""The formats of stored folders, and their migration.
 
 1  release a33da4c
 2  release 3eeac77: the recipe has `rejection`, and cispo a lower bound; samples have `reward` and `weight_versions`
