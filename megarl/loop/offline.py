@@ -55,6 +55,28 @@ def fit(given: Config, checked: CheckedRun | None, resume: bool, recipe: Recipe,
         run_steps(job, train, held_out, recipe, make_objective)
 
 
+class _Batches:
+    """The batch of each step on rank 0, and None elsewhere. The next step's rows are read during an update."""
+
+    def __init__(self, reader: ThreadPoolExecutor, objective: Objective, rows: Demonstrations | None) -> None:
+        self._reader = reader
+        self._objective = objective
+        self._rows = rows
+        self._prepared: dict[int, Future[Batch | None]] = {}  # by step
+
+    def of_step(self, step: int, last_step: int) -> Batch | None:
+        for ahead in range(step, min(step + 2, last_step)):
+            if ahead not in self._prepared:
+                self._prepared[ahead] = self._reader.submit(self._read, ahead)
+        return self._prepared.pop(step).result()
+
+    def wait(self) -> None:
+        wait(self._prepared.values())
+
+    def _read(self, step: int) -> Batch | None:
+        return self._objective.batch(self._rows, self._rows.rows_of_step(step)) if self._rows else None
+
+
 def run_steps(
     job: Job,
     train: Demonstrations | None,
@@ -83,20 +105,14 @@ def run_steps(
         def save() -> None:
             job.store.write(job.done, learner.stored, config.model.path, {}, texts=job.files.of_model)
 
-        def batch_of(step: int) -> Batch | None:
-            return objective.batch(train, train.rows_of_step(step)) if train else None
-
         if held_out_rows and not job.checkpoint:
             at_start |= validate()
             log.step(job.start, at_start, is_start=True)
             log.say(f"validation loss before training: {at_start['validation/loss']:.4f}")
-        prepared: dict[int, Future[Batch | None]] = {}  # by step: the next one's rows are read during this update
+        batches = _Batches(reader, objective, train)
         for step in job.steps(save):
-            for ahead in range(step, min(step + 2, job.last_step)):
-                if ahead not in prepared:
-                    prepared[ahead] = reader.submit(batch_of, ahead)
             with job.stop.on_error():
-                batch = prepared.pop(step).result()
+                batch = batches.of_step(step, job.last_step)
             if job.stop.now():  # also, the other ranks look at their writers only once rank 0 has the batch
                 continue
             job.store.commit()  # the previous step's checkpoint, if it has been written meanwhile
@@ -108,7 +124,7 @@ def run_steps(
             metrics |= job.alarms.look(metrics, updates, bool(learner.arch.experts), step + 1)
             job.done = step + 1
             if held_out_rows and job.is_due(config.run.evaluate_every):
-                wait(prepared.values())  # which use the same tokenizer
+                batches.wait()  # their reading uses the same tokenizer
                 metrics |= validate()
             job.checkpoint_if_due(metrics)
             job.record(learner, updates, metrics)

@@ -162,6 +162,14 @@ def test_sft_leaves_out_the_copies_of_held_out_problems_whatever_their_responses
     assert checked.data.selections["train"].kept.total() == 29
 
 
+def test_sft_keeps_its_rows_if_data_validation_names_the_same_ones():
+    config_of([{"question": f"{n}+1=", "answer": n + 1} for n in range(30)], [{"question": "1+2=", "answer": "3"}])
+    checked = check_run(
+        load_config("run.yaml", ["data.eval=null", "data.validation=train.jsonl", *SMALL]), "sft", False
+    )
+    assert checked.data.selections["train"].kept.total() == checked.data.selections["eval"].kept.total() == 30
+
+
 @pytest.mark.parametrize("command", ["train", "sft"])
 def test_an_evaluation_counts_the_problems_that_the_runs_behind_its_model_have_trained_on(command):
     rows = [{"question": f"{n}+1=", "answer": n + 1} for n in range(60)]
