@@ -14,7 +14,7 @@ PYTEST := $(VENV)/bin/python -m pytest -n $(WORKERS) --dist loadfile --no-loadsc
 UV     := $(VENV)/bin/uv -q --no-python-downloads
 TORCH  := $(shell grep '^torch==' requirements-cpu.lock)
 
-.PHONY: help env env-current test-current test-current-ci programs trl libraries containers s3-server quickstart test test-ci test-fast test-full test-faults test-gpu-emulated pairs soak case lint lock base-model study study-base study-chains study-confirmation study-regime bench bench-commands bench-step docs clean
+.PHONY: help env env-current test-current test-current-ci programs trl libraries containers s3-server quickstart test test-ci test-fast test-full test-faults test-gpu-emulated pairs soak case lint lint-scripts lock base-model study study-base study-chains study-confirmation study-regime bench bench-commands bench-step docs clean
 help:
 	@echo "make quickstart   set up, then train the built-in model on the built-in task (TP=2, CPU)"
 	@echo "make test-fast    set up, then run the tests that are quick and start no processes"
@@ -35,6 +35,7 @@ help:
 	@echo "make containers   install Apptainer (with micromamba) and build the image of examples/terminal for test-full"
 	@echo "make s3-server    install SeaweedFS (with micromamba), the S3 server of test-full"
 	@echo "make lint         run ruff and mypy"
+	@echo "make lint-scripts run shellcheck, which it installs as root on Debian or Ubuntu, and oxlint, by npx"
 	@echo "make lock         generate the lock files from pyproject.toml; UPGRADE='a b' or UPGRADE=all takes newer versions"
 	@echo "make study        compare the paper's recipes on the built-in task, three seeds each (CPU, about two hours)"
 	@echo "make study-chains test the paper's claims, five seeds each; only what has no stored result is run (CPU, five hours in all)"
@@ -191,6 +192,12 @@ case: env
 
 lint: env
 	@$(VENV)/bin/ruff check . && $(VENV)/bin/ruff format --check . && $(VENV)/bin/mypy
+
+# The report's scripts are joined into one page, so a function may be unused in its own file.
+lint-scripts:
+	@$(MAKE) --no-print-directory programs PROGRAMS=shellcheck:shellcheck
+	@shellcheck $$(git ls-files '*.sh' '*.sbatch' .ci/run)
+	@npx --yes oxlint@1.101.0 --deny-warnings --allow no-unused-vars $$(git ls-files '*.js')
 
 # An edited pyproject.toml needs no new environment for this.
 lock: $(if $(wildcard $(VENV)/bin/uv),,env)

@@ -20,7 +20,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [lint, test, test-ci, test-current-ci]
+        target: [lint, lint-scripts, test, test-ci, test-current-ci]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -32,8 +32,12 @@ jobs:
           cache-dependency-path: |
             requirements-cpu.lock
             tests/requirements/emulated.lock
+      - uses: actions/setup-node@v6
+        if: matrix.target == 'lint-scripts'
+        with:
+          node-version: 26
       - name: Install the sandbox of the code reward
-        if: matrix.target != 'lint'
+        if: startsWith(matrix.target, 'test')
         run: |
           sudo make programs PROGRAMS=bwrap:bubblewrap
           sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0  # Ubuntu 24.04 denies bubblewrap its namespaces
