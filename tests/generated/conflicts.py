@@ -58,6 +58,9 @@ UNDECIDABLE = {
 # Besides contradictions within a config, these refusals have other variants drawn: a pattern -> when it is right.
 OF_VARIANTS = {
     "has no written response": lambda settings: settings.get("+command") == "sft" and "data.answer_key" in settings,
+    "tokenizer changes the response: '1;2<unk>": lambda settings: (  # its vocabulary lacks the solutions' #
+        settings.get("+command") == "sft" and settings.get("data.answer_key") == "solution"
+    ),
     "a text has no place for them": lambda settings: "data.text_key" in settings,
     "gives an advantage to each token": lambda settings: settings["recipe"] in ("gspo", "gmpo"),
     "would ignore them": lambda settings: settings["recipe.advantage"] != "user_code:of_tokens",
