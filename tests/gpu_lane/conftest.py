@@ -92,6 +92,8 @@ def _make_bf16_model(folder):
         name: tensor.bfloat16().float() / (2 if ".layers." in name and tensor.dim() > 1 else 1)
         for name, tensor in load_file(file).items()
     }
+    if family == "olmo3":  # a norm follows each of its branches, queries and keys, and would undo the halving
+        tensors |= {name: x / 2 for name, x in tensors.items() if ".layers." in name and "norm" in name}
     if folder.name == "on_fp8_grid":  # for the blockwise recipe, whose scales are powers of two
         tensors |= {name: (256 * x).to(torch.float8_e4m3fn).float() / 256 for name, x in tensors.items() if x.dim() > 1}
     save_file(tensors, file, metadata={"format": "pt"})

@@ -162,7 +162,7 @@ FULL += ["qwen3_moe 2 tp=2 blockwise share_prompts=true calls", "qwen3 2 cp=2 te
 FULL += ["qwen3_moe 1 expert_lora tensorwise"]
 FULL += ["gemma4_moe 2 ep=2", "gemma4_e 2 tp=2", "many_heads 2 tp=2 ep=2 etp=1 blockwise"]
 FULL += ["smollm3 2 cp=2 share_prompts=true", "olmo3 2 tp=2 blockwise"]
-FULL += ["granite 2 pp=2 recompute=full", "phi3 2 tp=2 share_prompts=true"]
+FULL += ["granite 2 pp=2 recompute=full", "olmo3 2 tp=2 lora share_prompts=true", "phi3 2 tp=2 share_prompts=true"]
 FULL += ["nemotron_h 1", "nemotron_latent 1"]  # their other cases have prefix trees
 FULL += [f"{family} 1" for family in DISTINCT if family not in {case.split()[0] for case in QUICK + FULL}]
 
