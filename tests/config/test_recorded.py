@@ -233,8 +233,8 @@ def test_a_setting_that_does_not_fit_a_kept_one_is_refused_instead_of_dropping_a
 
 def test_a_config_object_gives_only_the_keys_that_it_sets():
     begun = begin("mine.yaml", "run.keep_every=3")
-    assert _loaded(parse_config(yaml12.load(MINE) | {"run": {"dir": "run"}}), []) == begun
-    assert _loaded(load_config("mine.yaml", ["run.keep_every=0"]), ["run.dir=run"]).run.keep_every == 0
+    assert _loaded(parse_config(yaml12.load(MINE) | {"run": {"dir": "run"}}), [], "train") == begun
+    assert _loaded(load_config("mine.yaml", ["run.keep_every=0"]), ["run.dir=run"], "train").run.keep_every == 0
 
 
 def test_the_runs_of_a_study_keep_its_settings_also_those_that_have_not_begun():

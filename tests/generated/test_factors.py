@@ -32,7 +32,8 @@ def test_few_valid_cases_have_the_pairs_that_are_left():
     left = set(random.Random(0).sample(sorted(valid_pairs(), key=sorted), 150))
     left |= UNDECIDABLE
     cases = [pairs_of(case.levels) for case in cases_with(left, seed=0)]
-    assert left <= set().union(*cases) <= valid_pairs() and len(cases) < 25
+    assert left <= set().union(*cases) <= valid_pairs()
+    assert len(cases) < len(FACTORS["family"]) + 6  # a case has one family
     assert left - UNDECIDABLE <= set().union(*(pairs for pairs in cases if not pairs & UNDECIDABLE))
 
 

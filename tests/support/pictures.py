@@ -36,7 +36,7 @@ def with_patches(folder, family="qwen2_5", template=None):
     tokenizer.chat_template = template or tokenizer.chat_template
     tokenizer.save_pretrained(folder)
     keys = {"model_type": "qwen3_vl", "image_token_id": tokenizer.convert_tokens_to_ids("<|image_pad|>")}
-    keys["text_config"] = SHAPE | {"model_type": "qwen3_vl_text", "head_dim": 32}
+    keys["text_config"] = SHAPE | {"model_type": "qwen3_vl_text", "head_dim": 32, "eos_token_id": None}
     size = {"shortest_edge": 256, "longest_edge": 4096}
     (folder / "config.json").write_text(json.dumps(keys))
     (folder / "preprocessor_config.json").write_text(json.dumps({"patch_size": 4, "merge_size": 2, "size": size}))
