@@ -83,9 +83,9 @@ def test_a_kernels_variables_do_not_make_a_pipe_a_terminal(monkeypatch):
     assert not PlainConsole(file=io.StringIO()).is_terminal
 
 
-def initialised(model, rows):
+def initialised(model, rows, **options):
     Path("rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    said = write_config(str(model), "rows.jsonl", Path("mine.yaml"), gpus=0)
+    said = write_config(str(model), "rows.jsonl", Path("mine.yaml"), gpus=0, **options)
     return load_config("mine.yaml"), said
 
 
@@ -99,7 +99,7 @@ def test_init_writes_a_config_that_the_built_in_model_can_train_with():
 
 def test_init_takes_conversations_that_end_with_the_answer(qwen2):
     rows = [{"messages": [{"role": "user", "content": q}, {"role": "assistant", "content": a}]} for q, a in SUMS]
-    config, said = initialised(qwen2, rows)
+    config, said = initialised(qwen2, rows, job="train")
     assert config.data.prompt_key == config.data.answer_key == "messages" and "ends with '17'" in said
 
 
