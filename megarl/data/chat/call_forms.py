@@ -34,18 +34,19 @@ class CallForm(NamedTuple):
         return message | {"tool_calls": calls}
 
 
-def probed_form(tool_name: str, text_of: Callable[[Turn], str]) -> CallForm:
+def probed_form(tool_name: str, text_of: Callable[[list[Turn]], str]) -> CallForm:
     """Return the first form in which a template writes a call's arguments, and not as Python prints a mapping.
 
-    `text_of` renders an assistant's message that calls this tool, and returns "" if the template fails.
+    `text_of` renders messages behind a question, with this tool, and returns "" if the template fails.
     """
     call = {"id": CALL_ID, "type": "function", "function": {"name": tool_name, "arguments": _ARGUMENTS}}
     turn = {"role": "assistant", "content": "", "tool_calls": [call]}
     for text_arguments, null_content in product((False, True), repeat=2):
         form = CallForm(text_arguments, null_content)
-        text = text_of(*form.applied([turn]))
+        text = text_of(form.applied([turn]))
         if _VALUE in text and str(_ARGUMENTS) not in text:
-            return form._replace(writes_ids=CALL_ID in text)
+            result = {"role": "tool", "tool_call_id": CALL_ID, "content": "1"}  # some write only a result's id
+            return form._replace(writes_ids=CALL_ID in text + text_of(form.applied([turn, result])))
     return CallForm()
 
 

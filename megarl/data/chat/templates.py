@@ -100,8 +100,8 @@ def _with_reasoning_fields(turn: Turn) -> Turn:
 
 
 def _call_form(tokenizer: Any, as_parts: bool) -> CallForm:
-    def text_of(turn: Turn) -> str:
-        chat = [_in_parts(said) if as_parts and said["content"] is not None else said for said in (QUESTION, turn)]
+    def text_of(turns: list[Turn]) -> str:
+        chat = [_in_parts(said) if as_parts and said["content"] is not None else said for said in (QUESTION, *turns)]
         with suppress(Exception):  # as in `render`
             return str(tokenizer.apply_chat_template(chat, tools=[TOOL], tokenize=False))
         return ""

@@ -23,6 +23,7 @@ _HARMLESS_NAME = re.compile(
     r"_(?:env|file|name|path|var|variable)$"  # where the secret is
     r"|^(?:max|min|num|n)_|^(?:token_objective|options_key)$"
     r"|(?:^|_)(?:answer|prompt|question|solution|tests|image|column|metric|sort|bos|eos|pad|stop|end)_(?:key|token)s?$"
+    r"|^(?:data[._])?(?:text|chosen|rejected)_key$"
 )
 # Under an ambiguous name, a secret has the first form, but not the second, which is that of columns and metrics.
 _KEY_LIKE = re.compile(r"(?:(?:Basic|Bearer|Token) )?(?:\$\{[A-Z\d_]+}|\w[!-~]{7,})", re.ASCII)
