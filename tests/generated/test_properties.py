@@ -70,6 +70,6 @@ def test_a_row_of_totals_is_no_demonstration(tmp_path, monkeypatch):
     def contexts(file):
         config = load_config("base.yaml", [f"data.train={file}"])
         demonstrations = Demonstrations(config, Prompts(config.data, Path(config.model.path)), 0)
-        return [drawn.context for step in range(3) for drawn in demonstrations.at_step(step)]
+        return [drawn.context for step in range(3) for row in demonstrations.at_step(step) for drawn in row]
 
     assert contexts("data/flawed.jsonl") == contexts("data/train.jsonl")

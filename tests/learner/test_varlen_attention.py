@@ -58,7 +58,7 @@ def test_flash_attention_gets_only_the_pairs_that_are_needed(monkeypatch, packed
     monkeypatch.setattr(F, "scaled_dot_product_attention", masked)
     flash_attention(query, key, value, packed, 1.0, window)
     config = SimpleNamespace(window_size=window and (window - 1, 0), window_attn_skip_freq=None, softmax_type="vanilla")
-    config.rotary_inv_freq = config.rotary_inv_freq_of_windows = None
+    config.rotary_inv_freq = config.rotary_inv_freq_of_windows = config.no_rope_freq = None
     RotaryAttention(config, 1).attend_locally(query, key, value, packed, sinks=None)
 
     needed = int((segment_positions(packed.ends, packed.prefix) + 1).clamp(max=window or tokens).sum())
