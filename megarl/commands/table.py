@@ -118,7 +118,7 @@ def _plan(options: argparse.Namespace) -> None:
     config = load_config(options.config, options.overrides)
     load_libraries("plan", "searching the layouts")
     from megarl.commands.plan import plan
-    from megarl.planner.memory import gpus_of
+    from megarl.planner.nodes import gpus_of
     from megarl.run.models import with_models
 
     is_as_shipped = built_in_name(options.config) and not options.overrides and is_hub_id(config.model.path)

@@ -13,7 +13,8 @@ from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.models.architecture import Architecture
 from megarl.monitoring.logger import RunLog
-from megarl.planner.memory import PROCESS_GIB, Budget, budget, gpus_of
+from megarl.planner.memory import PROCESS_GIB, Budget, budget
+from megarl.planner.nodes import gpus_of
 from megarl.planner.sizes import GpuSizes, choose_sizes, smallest_micro_batch
 from megarl.runtime.files import read_json, write_whole
 from megarl.runtime.memory import GIB

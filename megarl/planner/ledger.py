@@ -1,4 +1,4 @@
-"""A colocated GPU's memory in each phase of a run, by the arithmetic of memory.py."""
+"""A colocated GPU's memory in each phase of a run, by the arithmetic of memory/."""
 
 from megarl.config import Config
 from megarl.planner.memory import PROCESS_GIB, SLEEPING_GIB, Budget, of_rollout, of_update

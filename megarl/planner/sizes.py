@@ -21,8 +21,8 @@ from megarl.planner.memory import (
     Budget,
     of_rollout,
     of_update,
-    parameters,
 )
+from megarl.planner.parameters import parameters
 from megarl.planner.step_time import Lengths, cached_responses, sampled_responses
 from megarl.runtime.memory import GIB
 

@@ -9,7 +9,7 @@ from operator import attrgetter
 from megarl.config import Config
 from megarl.models.architecture import Architecture
 from megarl.planner.gpus import Gpu
-from megarl.planner.memory import gpus_of
+from megarl.planner.nodes import gpus_of
 from megarl.planner.search import (
     Layout,
     check_sizes,

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from megarl.config import Config
 from megarl.models.family import architecture, read_hf_config
-from megarl.planner.memory import parameters
+from megarl.planner.parameters import parameters
 from megarl.run.models import with_models
 from megarl.types import Metrics, UserError
 

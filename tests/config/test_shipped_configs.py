@@ -19,7 +19,7 @@ from megarl.config.shipped import CONFIGS
 from megarl.data.loading import load_splits
 from megarl.data.tasks import load_tasks
 from megarl.loop.preflight import check_run
-from megarl.planner.memory import gpus_of
+from megarl.planner.nodes import gpus_of
 from megarl.planner.search import refusal_of
 from megarl.planner.speed_settings import pasted
 from megarl.runtime.libraries.versions import LOCKS

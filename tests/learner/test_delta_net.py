@@ -22,7 +22,7 @@ from megarl.loop.preflight import check_model
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles, save_hf_model
 from megarl.models.weights import to_store
-from megarl.planner.memory import cached_per_sequence
+from megarl.planner.kv_cache import cached_per_sequence
 from megarl.types import UserError
 
 

@@ -26,7 +26,7 @@ from megarl.models.storage.hugging_face import HuggingFaceFiles, copy_model_file
 from megarl.models.vision import check_encoder
 from megarl.models.weights import manifest
 from megarl.models.wrappers import WRAPPERS
-from megarl.planner.memory import parameters
+from megarl.planner.parameters import parameters
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.types import UserError

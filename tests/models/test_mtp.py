@@ -14,7 +14,8 @@ from megarl.config import load_config
 from megarl.loop.preflight.model import check_model
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.mtp import check_head, head_parameters, head_shapes
-from megarl.planner.memory import budget, cached_per_token
+from megarl.planner.kv_cache import cached_per_token
+from megarl.planner.memory import budget
 from megarl.resharding.boxes import unstacked, whole_boxes
 from megarl.rollout.engines.adapters import policy_manifest
 from megarl.rollout.engines.options import check_engine_options

@@ -6,8 +6,8 @@ import pytest
 from published_models import MODELS, shipped
 
 from megarl.planner.gpus import GPUS
+from megarl.planner.kv_cache import held_per_sequence
 from megarl.planner.ledger import ledger
-from megarl.planner.memory import held_per_sequence
 from megarl.planner.search import planned_budget, refusal_of
 from megarl.planner.sizes import KV_CACHE_BYTES
 

@@ -8,7 +8,8 @@ from published_models import MODELS
 
 from megarl.cli import main
 from megarl.config import load_config
-from megarl.planner.memory import gpus_of, planned_architecture
+from megarl.planner.nodes import gpus_of
+from megarl.planner.parameters import planned_architecture
 from megarl.planner.speed_settings import SPEED_SETTINGS, Effect, Run, overrides_of, pasted, with_overrides
 from megarl.recipes.recipe import RECIPES
 

@@ -26,8 +26,9 @@ from gpu.shaped_model import shaped_model
 from megarl.config import Config, load_config
 from megarl.config.attention import has_fused_layers
 from megarl.planner.gpus import gpu_named
+from megarl.planner.kv_cache import held_per_sequence
 from megarl.planner.ledger import ledger
-from megarl.planner.memory import held_per_sequence, planned_architecture
+from megarl.planner.parameters import planned_architecture
 from megarl.planner.search import planned_budget, with_planned_sizes
 from megarl.planner.step_time import Lengths, step_seconds
 from megarl.run.metrics_file import read_metrics

@@ -34,7 +34,7 @@ from megarl.config import Config, load_config  # noqa: E402
 from megarl.models.architecture import Architecture  # noqa: E402
 from megarl.planner.drafts import Drafter  # noqa: E402
 from megarl.planner.engine_rates import engine_rates  # noqa: E402
-from megarl.planner.memory import planned_architecture  # noqa: E402
+from megarl.planner.parameters import planned_architecture  # noqa: E402
 from megarl.planner.search import Layout, layouts, planned_budget, ranked, with_engines, with_planned_sizes  # noqa: E402
 from megarl.planner.speed_search import SpeedSearch  # noqa: E402
 from megarl.planner.speed_settings import Effect  # noqa: E402

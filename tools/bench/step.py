@@ -40,7 +40,7 @@ from workloads import WORKLOADS, Workload, response_tokens, with_tool_template, 
 from megarl.config import load_config
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.find_model import model_folder
-from megarl.planner.memory import parameters
+from megarl.planner.parameters import parameters
 from megarl.runtime.cgroups import cores
 from megarl.runtime.libraries.versions import package_versions
 from megarl.runtime.memory import LARGE_PAGES

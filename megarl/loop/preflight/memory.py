@@ -27,9 +27,9 @@ from megarl.planner.memory import (
     lacks_state_blocks,
     of_rollout,
     of_update,
-    parameters,
 )
 from megarl.planner.offline import SMALLEST_MICRO_BATCH, as_learner_sees, lack_of_memory
+from megarl.planner.parameters import parameters
 from megarl.planner.search import refusal_of
 from megarl.planner.sizes import choose_sizes
 from megarl.run.launcher import rank_count

@@ -28,7 +28,7 @@ from megarl.models.storage.hub import pinned_name
 from megarl.models.storage.hugging_face import HuggingFaceFiles, model_files
 from megarl.models.storage.peft import PeftAdapter
 from megarl.planner.activations import expert_layers_of
-from megarl.planner.memory import adapter_parameters
+from megarl.planner.parameters import adapter_parameters
 from megarl.rollout.engines.adapters import check_adapters, serving_adapter
 from megarl.runtime.imports import without_wandb
 from megarl.runtime.machine import usable_gpus
