@@ -64,7 +64,8 @@ def listed(name, tmp_path):
 
 
 def test_every_model_type_of_the_manual_has_a_row():
-    table = (Path(__file__).parents[2] / "docs/models.md").read_text().split("\n\n")[1]
+    paragraphs = (Path(__file__).parents[2] / "docs/models.md").read_text().split("\n\n")
+    table = next(paragraph for paragraph in paragraphs if paragraph.startswith("| `model_type`"))
     named = set(re.findall(r"`(\w+)`", " ".join(line.split("|")[1] for line in table.splitlines()[2:]))) - {"_text"}
     assert named == {row.keys["model_type"] for row in LISTED.values()}
     assert {
