@@ -4,15 +4,13 @@ runtime/libraries/patch_targets.py lists these and all others. `cpu.py` adapts t
 """
 
 import logging
-import weakref
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from functools import cache, partial
 from types import SimpleNamespace
 from typing import Any
 
 import torch
-from megatron.core.distributed import DistributedDataParallel, param_and_grad_buffer
+from megatron.core.distributed import param_and_grad_buffer
 from megatron.core.optimizer import clip_grads
 from megatron.core.ssm.gated_delta_net import common, gdn
 from megatron.core.tensor_parallel import layers, random
@@ -25,7 +23,7 @@ from megarl.ops import delta_rule
 from megarl.ops.fla_tuning import tune_for_two_lengths
 from megarl.ops.implementation import uses_recurrent_kernels
 from megarl.ops.linear import add_product
-from megarl.runtime.libraries.patches import original, patch, patched
+from megarl.runtime.libraries.patches import original, patch
 
 _FLEX_ROUTING = {
     "token_probs",
@@ -114,14 +112,6 @@ def allow_latent_attention_without_transformer_engine() -> None:
         patch(multi_latent_attention, "QuantizedTensor", ())
 
 
-def weak_gradient_hooks() -> AbstractContextManager[None]:
-    """Have DDP's gradient hooks refer to it weakly. The optimizer's shards of a float32 parameter are views, which hold
-    its autograd node and hook in C++: the garbage collector can't see that cycle, and would never free the learner."""
-    target = "DistributedDataParallel._make_backward_post_hook"
-    make = original(DistributedDataParallel, target)
-    return patched(DistributedDataParallel, target, lambda ddp, param: make(weakref.proxy(ddp), param))
-
-
 def forget_routing(dispatcher: Any) -> None:
     """Have an MoE layer's dispatcher drop its routing, which holds the layer's autograd graph, after each use.
 
@@ -148,8 +138,8 @@ def freeze_expert_bias(router: Any) -> None:
 def sum_balance_over_tokens(router: Any) -> None:
     """Make the router's load-balancing loss that of the micro-batch's real tokens, times their number on all ranks.
 
-    With a padding mask, Megatron's own weighs each rank's tokens by how many of them that rank has, and divides by zero
-    in a micro-batch of padding alone.
+    Megatron's own has the same value, but logs it in a global table with a row for each layer of the process's first
+    model, and so fails in a later model with more layers.
     """
 
     def attach(probs: Tensor, scores: Tensor, routing_map: Tensor, **_: Any) -> Tensor:  # [S, experts]; 0 on padding

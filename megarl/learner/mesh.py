@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from megatron.core import parallel_state
 from megatron.core.tensor_parallel.random import model_parallel_cuda_manual_seed
-from torch.distributed.distributed_c10d import _set_pg_timeout, _world
+from torch.distributed.distributed_c10d import _world
 
 from megarl.config import LearnerConfig
 from megarl.learner import large_objects, megatron_patches
@@ -105,7 +105,7 @@ class Mesh:
     def wait_for_rank_0(self) -> None:
         """From here on, wait for rank 0 without a timeout: it waits for samples, and the watchdog ends what hangs."""
         for group in (self.control, self._replica):
-            _set_pg_timeout(PATIENCE, group)
+            group.set_timeout(PATIENCE)
 
     @property
     def layout(self) -> str:

@@ -1,6 +1,5 @@
 """Give Megatron's optimizers their whole state from the start, whichever Adam holds it."""
 
-import itertools
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -23,7 +22,6 @@ def prepare(optimizer: Any) -> None:
     for part in parts:
         _create_state(part)
         if isinstance(part, DistributedOptimizer):
-            _index_as_stored(part)
             # Megatron saves only the settings from it; Transformer Engine's own would copy all state to float32.
             plain = partial(torch.optim.Optimizer.state_dict, part.optimizer)
             patch(part.optimizer, "DistributedOptimizer.optimizer.state_dict", plain)
@@ -87,14 +85,6 @@ def _with_the_step_of(other: DistributedOptimizer, empty: DistributedOptimizer) 
         return state
 
     return with_step
-
-
-def _index_as_stored(part: DistributedOptimizer) -> None:
-    """Index a group's parameters as Megatron stores them, float32 first; by itself it would use the model's order."""
-    expect("DistributedOptimizer.model_param_group_index_map")
-    for group, members in enumerate(zip(part.model_fp32_groups, part.model_float16_groups, strict=True)):
-        for order, param in enumerate(itertools.chain(*members)):
-            part.model_param_group_index_map[param] = (group, order)
 
 
 def _create_state(part: Any) -> None:

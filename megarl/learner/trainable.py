@@ -11,7 +11,6 @@ from megatron.core.optimizer.clip_grads import clip_grad_by_total_norm_fp32
 from torch import Tensor
 
 from megarl.config import LearnerConfig, OptimConfig
-from megarl.learner.megatron_patches import weak_gradient_hooks
 from megarl.learner.model import Stage, output_weight
 from megarl.learner.optimizer_state import parts_of, prepare
 from megarl.learner.update_configs import ddp_config, optimizer_config
@@ -39,15 +38,13 @@ class Trainable:
         ddp = ddp_config(learner, sharded)
         if ddp.overlap_grad_reduce and module.chunks[-1].post_process and output_weight(module).requires_grad:
             self._output_node = _give_placeholder_grad(output_weight(module))
-        with weak_gradient_hooks():
-            self.chunks = [DistributedDataParallel(module.config, ddp, chunk) for chunk in module.chunks]
+        self.chunks = [DistributedDataParallel(module.config, ddp, chunk) for chunk in module.chunks]
         if ddp.overlap_grad_reduce:  # the schedule reduces in the last micro-batch only
             no_sync = [chunk.no_sync for chunk in self.chunks]
             module.config.no_sync_func = no_sync if len(no_sync) > 1 else no_sync[0]
         self._gather_is_due = False  # whether the all-gather of the last step's weights may still be pending
         config = optimizer_config(optim, learner, module.config.params_dtype, sharded)
-        # The CPU-offloaded optimizer takes only leaf tensors, and a shard of a float32 parameter is a view.
-        with torch.set_grad_enabled(not config.optimizer_cpu_offload), warnings.catch_warnings():
+        with warnings.catch_warnings():
             warnings.filterwarnings(
                 "ignore", ".*there is no optimizer"
             )  # for dense layers, if only experts are adapted

@@ -73,8 +73,8 @@ class Heartbeats:
         self._reached: list[_Peer] = []  # by the thread that connects
         self._replaced: list[_Peer] = []  # kept open, since rank 0 would take their end for that of this process
         self._closed = threading.Event()
-        if ranks > 1 and dist.is_initialized():
-            store = dist.distributed_c10d._get_default_store()
+        if ranks > 1 and (world := dist.group.WORLD) is not None:
+            store = world.get_group_store()
             if rank == 0:
                 self._listen(store)
             else:  # the store is on the first node, and may block for ever

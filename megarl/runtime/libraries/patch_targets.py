@@ -53,12 +53,6 @@ TARGETS = {
         uses=(("get_grad_norm_fp32", "l2_norm_impl, dummy_overflow_buf, [grads_for_norm], False"),),
         always=True,
     ),
-    "DistributedDataParallel._make_backward_post_hook": megatron(
-        "distributed.distributed_data_parallel",
-        "self, param",
-        (("DistributedDataParallel.__init__", "register_hook(self._make_backward_post_hook(param))"),),
-        always=True,
-    ),
     "output_layer.forward": megatron(
         "models.gpt.gpt_model",
         uses=(("GPTModel._postprocess", "logits, _ = self.output_layer(hidden_states,"),),
@@ -74,11 +68,6 @@ TARGETS = {
     "DistributedOptimizer.optimizer.state_dict": megatron(
         "optimizer.distrib_optimizer",
         uses=(("DistributedOptimizer.state_dict", "self.optimizer.state_dict()"),),
-        always=True,
-    ),
-    "DistributedOptimizer.model_param_group_index_map": megatron(
-        "optimizer.distrib_optimizer",
-        uses=(("DistributedOptimizer", "group_index, group_order = self.model_param_group_index_map["),),
         always=True,
     ),
     "DistributedOptimizer.get_parameter_state_dp_reshardable": megatron(
@@ -529,12 +518,10 @@ TARGETS = {
         "def write_data",
         "planner.resolve_data",
     ),
-    "_set_pg_timeout": torch("distributed.distributed_c10d", "def _set_pg_timeout("),
     "_dynamo.maybe_mark_dynamic": torch("_dynamo.decorators", "def maybe_mark_dynamic("),
     "_world": torch("distributed.distributed_c10d", "_world = _World()", "def pg_map("),
     "_pickler": torch("distributed.distributed_c10d", "_pickler = pickle.Pickler", "_pickler(f).dump("),
     "_unpickler": torch("distributed.distributed_c10d", "_unpickler = pickle.Unpickler", "_unpickler(io.BytesIO("),
-    "_get_default_store": torch("distributed.distributed_c10d", "def _get_default_store()"),
     "SubprocessHandler._popen": torch(
         "distributed.elastic.multiprocessing.subprocess_handler.subprocess_handler",
         "self._popen(args_str, env_vars)",
