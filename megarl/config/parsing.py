@@ -20,11 +20,8 @@ from megarl.runtime.distributed.rank import warn_for_job
 from megarl.runtime.messages.log import ADVICE, CORRECTED
 from megarl.runtime.messages.recorded_secrets import without_placeholders
 from megarl.runtime.messages.spelling import did_you_mean
-from megarl.runtime.storage.formats import (
-    FORMAT_VERSION,
-    KEY,
-    migrate_config,
-)
+from megarl.runtime.storage.formats import FORMAT_VERSION, KEY
+from megarl.runtime.storage.formats.configs import migrate_config
 from megarl.types import UserError
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from megarl.config.run import RunConfig
 from megarl.runtime.files import read_json, write_whole
-from megarl.runtime.storage.formats import earlier_tracker_id
+from megarl.runtime.storage.formats.runs import earlier_tracker_id
 from megarl.runtime.storage.outputs import is_own, keep_beside
 from megarl.runtime.storage.records import SIGNATURES, TRACKERS
 from megarl.types import UserError

@@ -2,7 +2,7 @@
 
 graded_000041 begins with a line of JSON: the groups with their prompts, and the verdict of each sample with the seed by
 which step_000041 has its response. Responses that the journal lacks, those of probes, follow as its records do. The
-line's "verdicts" are what a resumed run takes instead of grading again; earlier releases didn't write them.
+line's "verdicts" are what a resumed run takes instead of grading again.
 """
 
 import json
@@ -20,7 +20,7 @@ from megarl.rewards.pool import Verdict
 from megarl.rollout.engines.messages import OF_SAMPLES, Request, Response
 from megarl.rollout.journal import record_of, responses_in
 from megarl.rollout.selection import plain_row
-from megarl.runtime.storage.formats import migrate_image
+from megarl.runtime.storage.formats.journal import migrate_group
 from megarl.runtime.storage.lease import fence
 from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
 
@@ -122,20 +122,14 @@ def read_graded(folder: Path, step: int) -> Rollout:
     """Return a step's samples; texts and rows only if the recipe's functions take them. Raises UserError."""
     graded, journaled = files_of(folder, step)
 
-    def sample(
-        seed: int, index: int, status: str, score: float | None, parts: Any = (), text: str = "", *marks: bool
-    ) -> Sample:
+    def sample(seed: int, index: int, status: str, score: float | None, parts: Any, text: str, *marks: bool) -> Sample:
         verdict = {"status": RewardStatus(status), "score": score, "parts": dict(parts)}
         verdict["caused_failure"] = RewardStatus(status).failed and score is not None
         return responses[seed].as_sample(index, text, **verdict, **dict(zip(MARKS, marks, strict=False)))
 
     def group(stored: dict[str, Any]) -> SampleGroup:
-        newer = {
-            "row": stored.get("row", {}),
-            "task": stored.get("task", ""),
-            "images": tuple(map(migrate_image, stored.get("images", ()))),
-        }
-        prompt = Prompt(stored["id"], "", np.array(stored["tokens"], np.int32), "", stored["source"], **newer)
+        details = {"row": stored.get("row", {}), "task": stored["task"], "images": stored["images"]}
+        prompt = Prompt(stored["id"], "", np.array(stored["tokens"], np.int32), "", stored["source"], **details)
         samples, unused, greedy = ([sample(*one) for one in stored[name]] for name in ("samples", "unused", "greedy"))
         for token_ids, places in stored.get("teacher_prompts", ()):
             teacher_prompt = np.array(token_ids, np.int32)
@@ -149,7 +143,7 @@ def read_graded(folder: Path, step: int) -> Rollout:
         if groups["groups"]:
             with journaled.open("rb") as file:
                 responses |= responses_in(file)
-        learned, replaced, probe = ([group(one) for one in groups[kind]] for kind in KINDS)
+        learned, replaced, probe = ([group(migrate_group(stored)) for stored in groups[kind]] for kind in KINDS)
         states = {name: groups.get(name, {}) for name in ("requested_states", "states")}
         return Rollout(learned, replaced, probe, **states)
     except OSError as error:

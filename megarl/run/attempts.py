@@ -104,7 +104,7 @@ class Attempts:
 
 
 def read_attempts(run: Path) -> Attempts:
-    """Earlier releases recorded no attempts: their steps and their time are left out."""
+    """Return the restarts and the goodput of the attempts that are recorded."""
     restarts, wall = list[Restart](), 0.0
     kept: dict[int, float] = {}  # step -> its seconds
     rollouts: dict[int, float] = {}  # step -> seconds of its longest rollout, which the journal saves a later attempt

@@ -30,7 +30,7 @@ from megarl.run.fingerprints import MODEL_FILES
 from megarl.runtime.files import sha256
 from megarl.runtime.libraries.versions import package_versions
 from megarl.runtime.messages.terminal import Finding, note
-from megarl.runtime.storage.formats import SOURCE, UNKNOWN_SOURCE
+from megarl.runtime.storage.formats.inputs import SOURCE, UNKNOWN_SOURCE
 from megarl.runtime.storage.io_errors import best_effort
 from megarl.runtime.storage.outputs import is_own, publish, scratch
 from megarl.runtime.storage.urls import URL

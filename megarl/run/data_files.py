@@ -8,7 +8,7 @@ from pathlib import Path
 from megarl.config import Config
 from megarl.runtime.messages.harmful import Harmful
 from megarl.runtime.messages.terminal import harmful
-from megarl.runtime.storage.formats import is_outdated, other_problems
+from megarl.runtime.storage.formats.inputs import unexplained_problems
 
 
 def sources_by_split(config: Config) -> dict[str, list[str]]:
@@ -33,9 +33,10 @@ def check_unedited(config: Config, record_file: Path, record: Mapping[str, str],
 
     From an older file, they can only come from a reader that has been fixed since.
     """
-    if not is_outdated(record):
+    changes = unexplained_problems(record, now)
+    if not changes:
         return
-    changes, recorded_at = other_problems(record, now), record_file.stat().st_mtime
+    recorded_at = record_file.stat().st_mtime
     for split, sources in sources_by_split(config).items():
         change = next((line.partition(" (see ")[0] for line in changes if line.startswith(f"data.{split}/")), None)
         paths = (path for source in sources for path in paths_of(source))  # a folder's time tells of a deleted file

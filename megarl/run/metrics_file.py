@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from megarl.runtime.storage.formats import migrate_first_step, migrate_missing_verdicts
+from megarl.runtime.storage.formats.metrics import migrate_first_step, migrate_missing_verdicts
 from megarl.runtime.storage.json_lines import intact_records
 from megarl.runtime.storage.private_inputs import count_as_input
 from megarl.types import Metrics

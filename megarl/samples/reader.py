@@ -10,7 +10,7 @@ from typing import NamedTuple
 import msgspec
 
 from megarl.config import load_config
-from megarl.runtime.storage.formats import complete_sample, lacks_final_scores, migrate_samples
+from megarl.runtime.storage.formats.samples import complete_sample, complete_tasks, lacks_final_scores, migrate_samples
 from megarl.runtime.storage.private_inputs import count_as_input
 from megarl.runtime.storage.records import config_file
 from megarl.samples.table import StoredGroup, StoredSample, by_prompt, scored_as_a_whole
@@ -48,14 +48,13 @@ def run_files(folder: Path) -> list[SampleFile]:
 
 
 def parse_line(line: bytes, file: SampleFile) -> list[StoredSample]:
-    """Return the samples on a line: one, unless an earlier release wrote it. Raises ValueError if it is damaged."""
+    """Return the samples on a line, in today's shape. Raises ValueError if it is damaged."""
     try:
         rows = [_decode(line)]
     except ValueError, RecursionError:
         rows = _parse_leniently(line)
     for row in rows:
-        if row.row_id is None:
-            complete_sample(row, file.kind)
+        complete_sample(row, file.kind)
         if file.step is not None:
             row.step = file.step
     return rows
@@ -102,8 +101,8 @@ def _with_final_scores(groups: list[StoredGroup], folder: Path) -> list[StoredGr
         truncated = load_config(config_file(folder)).truncated_scores
     except UserError:  # the commands that need the config say what is wrong with it
         return groups
-    for row in chain.from_iterable(groups) if "" not in truncated else ():
-        row.task = row.set.partition("/")[0]
+    if "" not in truncated:  # the config has named tasks
+        complete_tasks(chain.from_iterable(groups))
     return scored_as_a_whole(groups, truncated)
 
 

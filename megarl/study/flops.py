@@ -35,11 +35,8 @@ def model_sizes(config: Config) -> Sizes | None:
 
 
 def step_flops(config: Config, sizes: Sizes, metrics: Metrics) -> tuple[float, float] | None:
-    """Return a step's FLOPs of (generation, the learner); None if the run didn't count the learner's tokens.
-
-    Runs from before tokens/gradient have tokens/pass: what the learner did compute, also for run.track_kl alone.
-    """
-    tokens = metrics.get("tokens/gradient", metrics.get("tokens/pass"))
+    """Return a step's FLOPs of (generation, the learner); None if the run didn't count the learner's tokens."""
+    tokens = metrics.get("tokens/gradient")
     if tokens is None:
         return None
     recipe = config.recipe

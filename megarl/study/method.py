@@ -112,7 +112,7 @@ def _flops(results: Results) -> list[str]:
         return []
     tokens = "each sample that has a gradient, with its prompt; one whose advantage is 0 has none, unless the loss has "
     tokens += "a KL or entropy term"
-    if any("tokens/gradient" not in of for run in results.all_runs for of in run.steps):
+    if results.counts_computed_tokens:
         tokens = "what it computed, which under run.track_kl includes samples whose advantage is 0"
     return [
         "FLOPs are calculated from token counts: 2 for each active parameter and generated token, 6 for an update (4 "

@@ -14,7 +14,7 @@ from megarl.config.overrides import apply_overrides, declared
 from megarl.config.recorded import CHANGEABLE, ONE_TIME
 from megarl.config.run import RunConfig
 from megarl.run.resume import check_run_folder
-from megarl.runtime.storage.formats import stamped
+from megarl.runtime.storage.formats.inputs import stamped
 from megarl.study.config import load_study
 from megarl.types import UserError
 

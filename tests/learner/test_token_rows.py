@@ -16,7 +16,7 @@ from megarl.loop.preflight import check_run
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.storage.weight_files import EMBEDDING, HEAD
 from megarl.run.models import with_models
-from megarl.runtime.storage.formats import migrate_config
+from megarl.runtime.storage.formats.configs import migrate_config
 from megarl.types import UserError
 
 PIPELINE = "learner.pipeline_model_parallel_size=2"

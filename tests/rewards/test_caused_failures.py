@@ -21,7 +21,7 @@ from megarl.rollout.journal import record_of
 from megarl.rollout.selection import graded_copy
 from megarl.rollout.task import reward_pool
 from megarl.run.resume import check_run_folder
-from megarl.runtime.storage.formats import migrate_config
+from megarl.runtime.storage.formats.configs import migrate_config
 from megarl.samples.table import scored_as_a_whole, stored_samples
 from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
 from megarl.workers.services.network_waits import NETWORK_MODULES

@@ -14,7 +14,7 @@ from stand_in_hub import lines
 from megarl.config.shipped import BUILT_IN_MODEL
 from megarl.models.storage.find_model import find_model
 from megarl.run.resume import check_run_folder, run_folder
-from megarl.runtime.storage.formats import stamped
+from megarl.runtime.storage.formats.inputs import stamped
 from megarl.study import runner
 from megarl.study.config import load_study
 from megarl.study.pruning import drop_optimizer

@@ -23,6 +23,7 @@ from megarl.run.saved_code import code_changes
 from megarl.runtime.files import holder
 from megarl.runtime.messages.log import DAMAGE_FILE
 from megarl.runtime.messages.terminal import printable
+from megarl.runtime.storage.formats.runs import exports_without_checkpoints
 from megarl.runtime.storage.records import config_file
 from megarl.samples.figures import ABSTENTIONS, MISSING, figure_of, left_out
 from megarl.types import Metrics, UserError
@@ -107,7 +108,7 @@ def _of_run(folder: Path, command: str, state: str) -> Status:
             # A failed export leaves that of an earlier step in place.
             cut_short = weights[0].stat().st_mtime < (checkpoint / "state.json").stat().st_mtime
         exported = ((folder / "hf").is_dir() and not cut_short) or not run.settings.get("run.export")
-        never_saves = (folder / "hf").is_dir() and not (folder / "checkpoints").exists()  # sft of format 1
+        never_saves = exports_without_checkpoints(folder)
         ended_early = attempts.ended == "finished" and saved == step  # by a callback
         if exported and (ended_early or planned == (step if never_saves else saved)):
             state = "finished"

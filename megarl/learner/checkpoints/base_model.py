@@ -8,7 +8,7 @@ from megarl.config.shipped import BUILT_IN, BUILT_IN_MODEL
 from megarl.models.storage.hub import download, is_hub_id, is_read
 from megarl.run.fingerprints import has_same_adapter
 from megarl.runtime.files import fingerprint, read_json
-from megarl.runtime.storage.formats import migrate_config
+from megarl.runtime.storage.formats.configs import migrate_config
 from megarl.types import UserError
 
 

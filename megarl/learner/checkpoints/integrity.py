@@ -12,7 +12,7 @@ from megarl.learner.checkpoints.shards import Shards, Unreadable
 from megarl.learner.mesh import TIMEOUT, Mesh
 from megarl.learner.shared_progress import shared_progress
 from megarl.runtime.phases import report_progress
-from megarl.runtime.storage.formats import UNHASHED
+from megarl.runtime.storage.formats.checkpoints import UNHASHED, migrate_file_entry
 from megarl.runtime.storage.io_errors import read_bytes, with_retries
 from megarl.runtime.storage.io_progress import Pace
 from megarl.runtime.storage.shared import catch_up, listing
@@ -51,7 +51,7 @@ def recorded(checkpoint: Path) -> dict[str, list[Any]] | None:
     """Return the content of files.json: empty for a checkpoint that has none; None if it is damaged."""
     try:
         entries = dict(json.loads(read_bytes(checkpoint / FILES))).items()
-        written = {name: UNHASHED if size is None else [int(size), hashed] for name, (size, hashed) in entries}
+        written = {name: migrate_file_entry(size, hashed) for name, (size, hashed) in entries}
     except FileNotFoundError:
         return {}
     except IsADirectoryError, ValueError, TypeError:

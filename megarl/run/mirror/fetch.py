@@ -35,7 +35,7 @@ from megarl.runtime.distributed.rank import launched_by_megarl
 from megarl.runtime.files import locked, write_whole
 from megarl.runtime.messages.log import ADVICE, CORRECTED, alarm, is_first, log
 from megarl.runtime.messages.terminal import note, warn_once
-from megarl.runtime.storage.formats import migrate_mirrored_config
+from megarl.runtime.storage.formats.runs import migrate_mirrored_config
 from megarl.runtime.storage.lease import LEASE
 from megarl.runtime.storage.outputs import publish, scratch
 from megarl.runtime.storage.records import CONFIG, config_name
