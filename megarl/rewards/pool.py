@@ -249,35 +249,14 @@ class RewardPool:
             self._blocking_calls.discard(future)
 
     async def _grade_items(self, items: Sequence[tuple[str, str, bool]], on_progress: Progress) -> list[Verdict]:
-        """Grade items of (response text, reference, whether truncated) concurrently; return their verdicts in order.
-
-        Items with the same reference form a group. `on_progress` is called with the number of items graded so far. The
-        first exception is raised, and cancels the remaining items.
-        """
+        """Grade the items of `grade` concurrently. The first exception is raised, and cancels the remaining items."""
         group_sizes = Counter(reference for _, reference, _ in items)
         groups = {reference: Group(prompt_of(reference), size) for reference, size in group_sizes.items()}
         tasks = [
             asyncio.create_task(self._grade_response(groups[reference], index, Completion(text, truncated)))
             for index, (text, reference, truncated) in enumerate(items)
         ]
-        try:
-            await asyncio.sleep(0)  # lets the tasks that need no worker finish
-            finished = asyncio.Queue[asyncio.Task[Verdict]]()
-            remaining = [task for task in tasks if not task.done() or task.exception()]
-            for task in remaining:
-                task.add_done_callback(finished.put_nowait)
-            for graded_count in range(len(tasks) - len(remaining), len(tasks)):
-                if finished.empty():
-                    on_progress(graded_count)
-                finished_task = await finished.get()
-                finished_task.result()  # raises the task's exception, if it has one
-            on_progress(len(tasks))
-            return [task.result() for task in tasks]
-        finally:
-            for task in tasks:
-                was_running = task.cancel()
-                if not was_running and not task.cancelled():
-                    task.exception()  # only the first exception is raised; asyncio would log any that nobody retrieves
+        return await _results_in_order(tasks, on_progress)
 
     async def _grade_response(self, group: Group, index: int, completion: Completion) -> Verdict:
         """Add a response to its group, grade it with every part of the reward, and return the combined verdict.
@@ -306,3 +285,33 @@ class RewardPool:
         if name == ENVIRONMENT:
             return verdict_of(Score(group.environment_scores.get(index)), self.correct_at, "the environment's score")
         return await self._graders[name].grade(group, index)
+
+
+async def _results_in_order(tasks: Sequence[asyncio.Task[T]], on_progress: Progress) -> list[T]:
+    """Wait for the tasks, and call `on_progress` with the number of finished ones before each wait and at the end.
+
+    The first exception is raised, and cancels the other tasks.
+    """
+    try:
+        await asyncio.sleep(0)  # lets the tasks that need no worker finish
+        finished = asyncio.Queue[asyncio.Task[T]]()
+        remaining = [task for task in tasks if not task.done() or task.exception()]
+        for task in remaining:
+            task.add_done_callback(finished.put_nowait)
+        for finished_count in range(len(tasks) - len(remaining), len(tasks)):
+            if finished.empty():
+                on_progress(finished_count)
+            finished_task = await finished.get()
+            finished_task.result()  # raises the task's exception, if it has one
+        on_progress(len(tasks))
+        return [task.result() for task in tasks]
+    finally:
+        _abandon(tasks)
+
+
+def _abandon(tasks: Sequence[asyncio.Task[T]]) -> None:
+    """Cancel the running tasks, and retrieve the others' exceptions, which asyncio would otherwise log."""
+    for task in tasks:
+        was_running = task.cancel()
+        if not was_running and not task.cancelled():
+            task.exception()
