@@ -264,12 +264,19 @@ QWEN3_VL_MOE |= {"decoder_sparse_step": 1, "mlp_only_layers": []}
 SMOLLM3 = causal("smollm3", "SmolLM3", 1e-6, 5000000.0, attention_bias=False, mlp_bias=False, pretraining_tp=2, **TIED)
 SMOLLM3 |= sizes(36, 2048, 11008, 16, 4, 128256, 65536) | {"layer_types": ["full_attention"] * 36, "rope_scaling": None}
 SMOLLM3 |= {"no_rope_layer_interval": 4, "no_rope_layers": [1, 1, 1, 0] * 9}
-SMOLLM3 |= {"sliding_window": None, "use_sliding_window": False, "pad_token_id": 128004}
+SMOLLM3 |= {"sliding_window": None, "use_sliding_window": False, "pad_token_id": 128004, "max_window_layers": 28}
+SMOLLM3_BASE = without(SMOLLM3, "layer_types", "max_window_layers", "mlp_bias", "no_rope_layers")
+SMOLLM3_BASE["bos_token_id"] = None
 OLMO3_ROPE = {"rope_type": "yarn", "factor": 8.0, "original_max_position_embeddings": 8192, "beta_fast": 32}
 OLMO3_ROPE |= {"beta_slow": 1, "attention_factor": 1.2079441541679836}
 GRANITE = causal("granite", "Granite", 1e-5, 1e7, attention_bias=False, mlp_bias=False, rope_scaling=None, **TIED)
 GRANITE |= {"attention_multiplier": 0.0078125, "embedding_multiplier": 12.0, "residual_multiplier": 0.22}
 GRANITE |= {"logits_scaling": 16.0, "pad_token_id": 0}
+GRANITE_4_1 = GRANITE | sizes(64, 4096, 32768, 32, 8, 100352, 131072) | {"rope_theta": 50000000}
+GRANITE_4_1 |= {"init_method": "mup", "initializer_range": 0.1, "residual_multiplier": 0.175}
+GRANITE_4_2 = GRANITE | sizes(40, 2560, 8192, 40, 8, 100352, 131072) | {"initializer_range": 0.1, TIE: False}
+GRANITE_4_2 |= dict.fromkeys(("embedding_multiplier", "residual_multiplier", "logits_scaling"), 1.0)
+GRANITE_4_2 |= {"attention_multiplier": 0.015625, "rope_parameters": {"rope_theta": 10000000, "rope_type": "default"}}
 PHI = causal("phi3", "Phi3", 1e-5, 10000.0, attention_bias=False, embd_pdrop=0.0, resid_pdrop=0.0, pad_token_id=0)
 PHI_4 = PHI | sizes(40, 5120, 17920, 40, 10, 100352, 16384) | {"rope_theta": 250000, "rope_scaling": None}
 PHI_4 |= {"auto_map": {}, "original_max_position_embeddings": 16384, "sliding_window": None}
@@ -288,7 +295,7 @@ PHI_4_MINI["auto_map"] = {
 def olmo3(layers, hidden, mlp, heads, kv_heads):
     keys = causal("olmo3", "Olmo3", 1e-6, 500000, attention_bias=False, rope_scaling=OLMO3_ROPE, pad_token_id=100277)
     keys |= {"layer_types": (["sliding_attention"] * 3 + ["full_attention"]) * (layers // 4), "sliding_window": 4096}
-    return keys | sizes(layers, hidden, mlp, heads, kv_heads, 100278, 65536)
+    return without(keys, "bos_token_id") | sizes(layers, hidden, mlp, heads, kv_heads, 100278, 65536)
 
 
 LISTED = {
@@ -397,10 +404,12 @@ LISTED = {
     "gemma-4-12B": Listed(11.91, gemma4({}, model_type="gemma4_unified"), **GEMMA_TOKENIZER),
     "gemma-4-26B-A4B": Listed(25.23, gemma4(GEMMA4_A4B, **TIED), stacked=("model.",), **GEMMA_TOKENIZER),
     "SmolLM3-3B": Listed(3.075, SMOLLM3),
+    "SmolLM3-3B-Base": Listed(3.075, SMOLLM3_BASE),
     "Olmo-3-7B": Listed(7.298, olmo3(32, 4096, 11008, 32, 32), "GPT2Tokenizer"),
     "Olmo-3-32B": Listed(32.23, olmo3(64, 5120, 27648, 40, 8), "GPT2Tokenizer"),
     "granite-3.3-8b": Listed(8.17, GRANITE | sizes(40, 4096, 12800, 32, 8, 49159, 131072), "GPT2Tokenizer"),
-    "granite-4.1-8b": Listed(8.38, GRANITE | sizes(40, 4096, 12800, 32, 8, 100352, 131072), "GPT2Tokenizer"),
+    "granite-4.1-30b": Listed(28.87, GRANITE_4_1, "GPT2Tokenizer"),
+    "granite-4.2-3b": Listed(3.66, GRANITE_4_2, "GPT2Tokenizer"),
     "phi-4": Listed(14.66, PHI_4, "GPT2Tokenizer"),
     "Phi-4-mini": Listed(3.836, PHI_4_MINI, "GPT2Tokenizer"),
     "Nemotron-3-Nano": Listed(31.58, NANO, dtypes=BIAS),

@@ -28,6 +28,7 @@ FAMILY = Family(
     "GraniteForCausalLM",
     decoder=Granite,
     read=FACTORS,
+    silent=("init_method",),  # of pretraining; neither transformers nor vLLM reads it
     fixed={
         "attention_bias": (False, None),
         "layer_types": (None,),  # with any, vLLM adds attention sinks
