@@ -18,18 +18,16 @@ class DataConfig(Section):
     """Problems and how they become prompts."""
 
     train: TrainingOnly[str | list[str] | dict[str, float]] = Field(
-        description="a JSONL, JSON, CSV, TSV, Parquet or Arrow file | a folder or pattern (data/*.jsonl) | a hub data"
-        " set, optionally NAME@REVISION | gsm8k | math | numina | arithmetic | a list of these, concatenated"
-        " | {SOURCE: its share of the prompts}"
+        description="a file, folder, pattern or hub data set, or a list or weighted mapping of these; see "
+        "docs/data.md#sources"
     )
     train_split: TrainingOnly[str] = Field("train", description="split of a hub data set or folder to train on")
     train_limit: TrainingOnly[int | None] = Field(None, ge=1, description="use the first N problems of each source")
     shuffle: TrainingOnly[bool] = Field(True, description="reshuffle in every epoch; false: keep the source's order")
     eval: str | list[str] | dict[str, str] | None = Field(
         None,
-        description="held-out problems; null: none | same forms as train | a known set (math500, minerva,"
-        " olympiadbench, gsm8k, aime24, aime25, amc23) | NAME=SOURCE: the set NAME, from this file or hub data set"
-        " | several: a list of these, or {NAME: SOURCE}",
+        description="held-out problems: sources as for train, or known sets such as math500; null: none; see "
+        "docs/evaluation.md#evaluation-sets",
     )
     decontaminate: TrainingOnly[bool] = Field(
         True,
@@ -71,8 +69,7 @@ class DataConfig(Section):
     )
     list_answer: Literal["all", "any", "sequence"] | None = Field(
         None,
-        description="math: what a ground truth that is a list requires: all items in any order, any one of them, or "
-        "their sequence; null: all, but in order if the answer has brackets",
+        description="math: what a ground truth that is a list requires; see docs/data.md#lists-as-ground-truths",
     )
     columns: list[str] = Field(
         [], description="columns that every training row must have; a reward or environment gets a.b as b"
@@ -87,8 +84,8 @@ class DataConfig(Section):
     )
     chat_template: bool | None = Field(
         None,
-        description="wrap the prompt in the tokenizer's chat template; null: for messages, tools, images and instruct "
-        "models, unless the text already has the template's markers",
+        description="wrap the prompt in the tokenizer's chat template; null: by model and prompts; see "
+        "docs/data.md#columns",
     )
     chat_template_kwargs: dict[str, bool | int | float | str] = Field(
         {}, description="values of the chat template's variables, e.g. {enable_thinking: false}"

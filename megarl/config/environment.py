@@ -143,8 +143,8 @@ class EnvironmentConfig(Section):
     )
     error_score: float | Literal["lowest"] | None = Field(
         "lowest",
-        description="score of an episode in which your function, get_reward or a harness fails after a turn; lowest: "
-        "the lowest of its group, at most 0; null: it is masked out",
+        description="score of an episode that the policy makes fail; lowest: of its group, at most 0; null: masked; "
+        "see docs/environments.md#failures",
     )
     timeout_score: float | Literal["lowest"] | None = Field(
         "lowest", description="likewise, for an episode whose own code or tests exceed their time limit after a turn"

@@ -26,8 +26,8 @@ class LoraConfig(Section):
     targets: list[LoraTarget] = Field(
         ["linear_qkv", "linear_proj", "linear_fc1", "linear_fc2"],
         min_length=1,
-        description="layers that get an adapter, by Megatron's or Hugging Face's names; the parts of a fused layer "
-        "share their A; only experts reaches routed experts",
+        description="layers that get an adapter, by Megatron's or Hugging Face's names; only experts reaches routed "
+        "experts",
     )
     expert_rank: int | None = Field(
         None, ge=1, description="rank of each routed expert's adapters, scaled by alpha / expert_rank; null: rank"

@@ -107,8 +107,8 @@ class RewardConfig(Section):
     )
     correct_at: Controlled[float | None] = Field(
         1.0,
-        description="score from which a response counts as correct in filters and pass rates; null: scores only, "
-        "which is the default for a reward model's raw scores and for a sum without a largest term",
+        description="score from which a response counts as correct; null: scores only; see "
+        "docs/rewards.md#scores-and-correctness",
     )
     correct_term: Controlled[str | None] = Field(
         None,
@@ -116,7 +116,7 @@ class RewardConfig(Section):
         "largest term",
     )
     truncated_score: Controlled[float | None] = Field(
-        None, description="score of a truncated response; null: 0, or that of a finished wrong one if it is lower"
+        None, description="score of a truncated response; null: see docs/rewards.md#truncated-and-empty-responses"
     )
     grade_truncated: Controlled[bool] = Field(
         False, description="the reward scores truncated and empty responses too, in place of truncated_score"

@@ -27,14 +27,13 @@ class RolloutConfig(Section):
     engines: Runtime[int] = Field(
         1,
         ge=1,
-        description="vLLM engines, assigned to the nodes in turn; auto: as many as the GPUs hold; if unset, as many as "
-        "the run's own GPUs hold, except under Ray",
+        description="vLLM engines, assigned to the nodes in turn; auto: as many as the GPUs hold; if unset, see "
+        "docs/speed.md#defaults",
     )
     placement: Runtime[Literal["colocated", "disaggregated", "ray"]] = Field(
         "colocated",
-        description="where engines run; colocated: on the ranks' GPUs, idle while the learner works (with "
-        "schedule.max_staleness, only under weight_update=carry_over); disaggregated: on other GPUs of these nodes; "
-        "ray: on the nodes of a Ray cluster (RAY_ADDRESS)",
+        description="where engines run: on the ranks' GPUs, on other GPUs of these nodes, or in a Ray cluster "
+        "(RAY_ADDRESS)",
     )
     tensor_parallel_size: Changeable[int] = Field(1, ge=1, description="GPUs per engine")
     expert_parallel: Changeable[bool] = Field(
@@ -42,28 +41,26 @@ class RolloutConfig(Section):
     )
     decode_context_parallel_size: Changeable[int | Literal["auto"]] = Field(
         1,
-        description="GPUs that shard a key-value head's cache by tokens, where tensor_parallel_size exceeds those "
-        "heads; auto: as many as the model and the other settings allow (GPU only)",
+        description="GPUs that shard a key-value head's cache by tokens; auto: as many as possible (GPU only); see "
+        "docs/engines.md#decode-context-parallelism",
     )
     nodes_per_engine: Runtime[int] = Field(1, ge=1, description="nodes that an engine's GPUs are spread over")
     load_balancing: Runtime[Literal["auto", "queue", "round_robin"]] = Field(
         "auto",
-        description="queue: engines take responses and episodes as their KV caches have room; round_robin: groups are "
-        "assigned in advance, which is reproducible; auto: queue for episodes, and for several engines on GPUs or with "
-        "schedule.max_staleness",
+        description="auto: queue for episodes, and for several engines on GPUs or with schedule.max_staleness; see "
+        "docs/engines.md#load-balancing",
     )
     quantization: Literal["none", "fp8_per_block", "fp8_per_channel", "fp8_per_tensor"] = Field(
         "none", description="engines quantize the synced weights to FP8; needs a mismatch correction (GPU only)"
     )
     kv_cache_dtype: Literal["auto", "fp8", "nvfp4"] = Field(
         "auto",
-        description="auto: that of the model; fp8 needs a mismatch correction; nvfp4: for Qwen4, whose learner then "
-        "rounds keys and values alike (both GPU only)",
+        description="auto: the model's precision; fp8 needs a mismatch correction; nvfp4 is for Qwen4 (both GPU only)",
     )
     lora: Runtime[Literal["auto", "adapters", "merged"]] = Field(
         "auto",
-        description="with learner.lora; adapters: vLLM applies them; merged: engines get W + B A, which is faster to "
-        "sample from but adds rounding noise in bf16; auto: adapters, except in fp32",
+        description="with learner.lora, whether engines apply the adapters or get merged weights; auto: adapters, "
+        "except in fp32; see docs/lora.md#how-engines-sample",
     )
     routing_replay: TrainingOnly[bool] = Field(
         False,
@@ -74,9 +71,8 @@ class RolloutConfig(Section):
         0,
         ge=0,
         le=8,
-        description="speculative decoding: maximum draft tokens per step, from rollout.drafter, the checkpoint's MTP "
-        "head or else n-grams; samples keep the policy's distribution; 0: off, or with a drafter 3 for EAGLE-3 and up "
-        "to 7 for the others (GPU only)",
+        description="speculative decoding: maximum draft tokens per step; 0: off, unless there is a drafter (GPU "
+        "only); see docs/engines.md#speculative-decoding",
     )
     drafter: Runtime[PathText | None] = Field(
         None,
@@ -85,8 +81,8 @@ class RolloutConfig(Section):
     )
     sample_drafts: Runtime[bool] = Field(
         False,
-        description="in training, sample the drafter's tokens instead of taking its likeliest; more are accepted, but "
-        "a broken drafter then biases samples, which the sampler check discards (GPU only)",
+        description="in training, sample the drafter's tokens instead of taking its likeliest (GPU only); see "
+        "docs/drafters.md",
     )
     temperature: TrainingOnly[float] = Field(
         1.0, gt=0, le=2, description="sampling temperature, also of the learner's log-probs; raised to at least 0.01"
@@ -112,8 +108,7 @@ class RolloutConfig(Section):
         None,
         gt=0,
         lt=1,
-        description="share of a GPU's memory per engine; null: what its responses can use, as far as the learner "
-        "leaves room (GPU only)",
+        description="share of a GPU's memory per engine; null: chosen for the GPU (GPU only)",
     )
     sleep: Runtime[bool | None] = Field(
         None,
@@ -127,9 +122,8 @@ class RolloutConfig(Section):
     cpu_threads: Runtime[int] = Field(1, ge=1, description="threads of each engine (CPU only)")
     weight_update: Literal["drain", "in_flight", "carry_over"] = Field(
         "drain",
-        description="with schedule.max_staleness; drain: new weights wait until the responses in progress are "
-        "finished; in_flight: they interrupt these responses, which continue with the new weights; carry_over: "
-        "colocated engines keep them while they sleep during the update",
+        description="with schedule.max_staleness, how a weight sync treats the responses in progress; see "
+        "docs/asynchronous.md",
     )
     start_seconds: Runtime[float] = Field(
         START_SECONDS, gt=0, description="give up on an engine that takes longer to load, compile and capture graphs"
@@ -154,8 +148,8 @@ class RolloutConfig(Section):
     max_logprob_difference: Runtime[float | None] = Field(
         None,
         gt=0,
-        description="limit on the mean |log-prob difference| of engine and learner; above it, samples are regenerated, "
-        "then the engine is restarted, and if that fails the run stops; null: depends on the precision",
+        description="limit on the mean absolute log-prob difference of engine and learner; null: by precision; see "
+        "docs/debugging.md#engine-against-learner",
     )
     vllm: Runtime[VllmArguments] = Field(
         {}, description="further arguments of vllm.LLM, such as max_num_batched_tokens"

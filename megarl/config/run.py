@@ -39,8 +39,7 @@ class RunConfig(Section):
     keep_checkpoints: Runtime[int] = Field(2, ge=1, description="latest checkpoints to keep")
     keep_best: Runtime[str | None] = Field(
         AUTO,
-        description="also save and keep the best checkpoint by this metric: eval/avg@8, eval/score, validation/loss; "
-        "auto: with evaluate_every, the first of these that the run has; null: off",
+        description="also keep the best checkpoint by this metric; null: off; see docs/checkpoints.md#retention",
     )
     keep_every: Runtime[int] = Field(0, ge=0, description="also save and keep the checkpoint of every Nth step; 0: off")
     keep_samples: Runtime[int | None] = Field(
@@ -58,8 +57,7 @@ class RunConfig(Section):
     )
     checkpoint_format: Runtime[Literal["auto", "fully_reshardable", "dp_reshardable"]] = Field(
         "auto",
-        description="optimizer state in checkpoints; fully_reshardable: gathered, resumes under any layout; "
-        "dp_reshardable: each rank writes its own shard, TP sizes are fixed; auto: the first if it fits in RAM",
+        description="format of the optimizer state; see docs/checkpoints.md#formats",
     )
     evaluate_every: Runtime[int] = Field(0, ge=0, description="steps between evaluations; 0: only before and after")
     every_epoch: Runtime[list[Literal["checkpoint", "keep", "export", "evaluate"]]] = Field(
@@ -70,8 +68,8 @@ class RunConfig(Section):
     stall_minutes: Runtime[float] = Field(50, gt=0, description="watchdog timeout: dump stack traces and exit")
     on_spike: Runtime[Literal["warn", "skip", "stop"]] = Field(
         "warn",
-        description="what to do at a spike in loss, KL, gradient norm or mismatch; warn: only warn; skip: warn, and "
-        "skip updates whose gradient norm spikes; stop: exit without saving the step",
+        description="what to do at a spike in loss, KL, gradient norm or mismatch; stop doesn't save the step; see "
+        "docs/debugging.md#spikes",
     )
     profile_steps: OneTime[list[Annotated[int, Field(ge=1)]] | None] = Field(
         None, min_length=2, max_length=2, description="[first, last] step to trace into profile/"

@@ -2,7 +2,8 @@
 
 A program takes one query token and one key-value head. It gathers each listed key once, for all query heads of the
 group. Megatron's kernels for DSA take lists of at most 2,048 keys, three fewer than Qwen4's, and gather for each head.
-The gradients of keys and values are summed by float32 atomics, in no fixed order.
+The backward pass computes the scores again, and sums the gradients of keys and values by float32 atomics, in no fixed
+order.
 """
 
 from typing import Any

@@ -32,6 +32,7 @@ DEFECTS = (
         is_silent=False,
         beside=("transformer-engine-cu13", ">=2.21"),
     ),
+    # As vLLM's Dockerfile reports, an accumulating GEMM, which sums gradients, may be wrong while other kernels run.
     Defect(
         "nvidia-cublas",
         (">=12.8.3,<13.6.3", ">=13.7,<13.8.2"),
