@@ -22,8 +22,7 @@ from megarl.planner.step_time import Lengths, executed_flop
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 RECORDED = json.loads(RECORD.read_text())
-COUNTED = [name for name in MODELS if name != "qwen4_35b_a3b"]  # full_size_table.py has yet to record it
-SHIPPED = [(name, precision) for name in COUNTED for precision in precisions_of(name)]
+SHIPPED = [(name, precision) for name in MODELS for precision in precisions_of(name)]
 MOE = "qwen3_30b_a3b learner.pipeline_model_parallel_size=1 learner.tensor_model_parallel_size=2"
 MOE += " learner.recompute=selective"
 OPTIONS = [  # what no shipped config has
@@ -135,10 +134,10 @@ def test_7b_parameters_update_8192_tokens_within_57_gib(evaluated):
 
 @pytest.mark.full
 @pytest.mark.processes
-@pytest.mark.parametrize("name", COUNTED)
+@pytest.mark.parametrize("name", MODELS)
 def test_the_recorded_counts_are_still_true(name, evaluated):
     """Memory in one precision and collectives in the other, in turns."""
-    precision, other = (precisions_of(name) * 2)[:2][:: (-1) ** COUNTED.index(name)]
+    precision, other = (precisions_of(name) * 2)[:2][:: (-1) ** [*MODELS].index(name)]
     counts = evaluated(f"full_size_table.count_memory({name!r}, {precision!r})")
     counts |= evaluated(f"full_size_table.count_collectives({name!r}, {other!r})")
     recorded = RECORDED[name][precision]
