@@ -15,6 +15,7 @@ import torch
 from emulated_gpu.device import access, count_bytes, host, launch, mapped, state, tensors
 
 NAMES = ("logit_stats", "merge_stats", "logit_grad", "policy_epilogue")
+MERGED_PROGRAMS = 32  # of Megatron's SwiGLU
 
 
 class Kernel:
@@ -69,8 +70,24 @@ def install():
         setattr(sparse_kernels, name, partial(_filled, getattr(sparse_kernels, name), getattr(sparse_attention, name)))
     _without_cycles()
     _with_fast_sort()
+    _with_tall_swiglu_tiles()
     if not state.values:  # at a model's real shapes, interpreting Megatron's kernels would take hours
         GridExecutor.__call__ = lambda *_, **__: None
+
+
+def _with_tall_swiglu_tiles():
+    """Megatron's kernel takes 16 rows in a program, and the interpreter's time grows with the programs."""
+    from triton.runtime.interpreter import GridExecutor
+
+    interpret = GridExecutor.__call__
+
+    def call(self, *args, **kwargs):
+        if self.fn.__module__.endswith(".fused_swiglu_triton") and "ROWS" in kwargs:
+            self.grid = (-(-self.grid[0] // MERGED_PROGRAMS),)
+            kwargs["ROWS"] *= MERGED_PROGRAMS
+        interpret(self, *args, **kwargs)
+
+    GridExecutor.__call__ = call
 
 
 def _with_fast_sort():

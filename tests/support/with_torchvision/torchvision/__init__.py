@@ -5,11 +5,13 @@ Its compiled operators need CUDA's libraries, and its import fails for lack of t
 
 import contextlib
 import sys
+import sysconfig
 from pathlib import Path
 
 import torch
 
-__path__ = [str(Path(sys.prefix, "torchvision/torchvision"))]
+_FOLDERS = [Path(sys.prefix, "torchvision"), Path(sysconfig.get_path("platlib"))]  # the GPU lock has it in the second
+__path__ = [str(folder / "torchvision") for folder in _FOLDERS if (folder / "torchvision").is_dir()]
 __file__ = str(Path(__path__[0], "__init__.py"))
 
 from . import extension  # noqa: E402
