@@ -15,7 +15,7 @@ import torch
 from emulated_gpu.device import access, count_bytes, host, launch, mapped, state, tensors
 
 NAMES = ("logit_stats", "merge_stats", "logit_grad", "policy_epilogue")
-MERGED_PROGRAMS = 32  # of Megatron's SwiGLU
+MERGED_PROGRAMS = 16  # of Megatron's SwiGLU
 
 
 class Kernel:
@@ -71,6 +71,7 @@ def install():
     _without_cycles()
     _with_fast_sort()
     _with_tall_swiglu_tiles()
+    _with_rounding_to_bf16()
     if not state.values:  # at a model's real shapes, interpreting Megatron's kernels would take hours
         GridExecutor.__call__ = lambda *_, **__: None
 
@@ -88,6 +89,23 @@ def _with_tall_swiglu_tiles():
         interpret(self, *args, **kwargs)
 
     GridExecutor.__call__ = call
+
+
+def _with_rounding_to_bf16():
+    """The interpreter's own casts truncate, where a GPU rounds to nearest, and they are slow."""
+    import triton.language as tl
+    from triton.runtime import interpreter
+
+    convert = interpreter._convert_float
+
+    def converted(data, source, target, rounding):
+        if (source, target) == (tl.float32, tl.bfloat16):
+            return torch.tensor(data, device="cpu").bfloat16().view(torch.uint16).numpy()
+        if (source, target) == (tl.bfloat16, tl.float32):
+            return data.astype(np.uint32) << 16
+        return convert(data, source, target, rounding)
+
+    interpreter._convert_float = converted
 
 
 def _with_fast_sort():
