@@ -65,8 +65,8 @@ def test_each_draft_takes_a_recurrent_state_of_the_cache():
 
 def test_the_users_own_graph_sizes_stay():
     config, _ = schedule_of("qwen3_4b")
-    own = {"compilation_config": {"cudagraph_capture_sizes": [4, 8]}}
-    assert "compilation_config" not in speculation_options(config, own, [(1, 256, 2)])
+    for sizes in ({"cudagraph_capture_sizes": [4, 8]}, {"max_decode_cudagraph_capture_requests": 8}):
+        assert "compilation_config" not in speculation_options(config, {"compilation_config": sizes}, [(1, 256, 2)])
     changed = speculation_options(config, {"compilation_config": {"mode": 0}}, [(1, 250, 2)])
     assert changed["compilation_config"]["mode"] == 0
     assert changed["compilation_config"]["cudagraph_capture_sizes"][-1] == 750

@@ -15,7 +15,7 @@ HEAD = "mtp_head"  # its name among the modules of `with_head`
 OF_HEAD = ("model_type", "architectures", "n_predict")  # keys of config.json by which vLLM builds a head
 LOOKUP = {"prompt_lookup_min": 1, "prompt_lookup_max": 8}  # vLLM's default, 5-grams alone, gains a quarter as much
 USUAL_GRAPH_TOKENS = 512  # up to which vLLM captures CUDA graphs by itself
-OWN_SIZES = {"cudagraph_capture_sizes", "max_cudagraph_capture_size"}
+SIZE_OPTIONS = "cudagraph_capture_"  # in the name of each of vLLM's options for the graphs' sizes
 Overrides = dict[str, Any] | Callable[[Any], Any]
 
 
@@ -54,7 +54,7 @@ def _larger_graphs(options: dict[str, Any], schedule: Sequence[tuple[int, int, i
     compilation = options.get("compilation_config") or {}
     if options.get("enforce_eager") or max(fullest) <= USUAL_GRAPH_TOKENS:
         return {}
-    if not isinstance(compilation, dict) or OWN_SIZES & {*compilation, *options}:
+    if not isinstance(compilation, dict) or any(SIZE_OPTIONS in name for name in (*compilation, *options)):
         return {}
     sizes = {1, 2, 4, *range(8, 256, 8), *range(256, 512, 16), *range(512, 1024, 32), *range(1024, max(fullest), 128)}
     sizes = {size for size in sizes if size < max(fullest)} | fullest
