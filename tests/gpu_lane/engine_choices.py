@@ -29,6 +29,7 @@ from published_models import WITH_IMAGES, published_files
 # vLLM's CUDA wheel has or requires these. It only asks whether they and their functions exist.
 COMPILED = ("deep_gemm", "flashinfer", "vllm._flashmla_C", "vllm._flashmla_extension_C")
 COMPILED += ("vllm.third_party.flashmla.flash_mla_interface",)
+COMPILED += ("vllm.models.qwen4_exp.nvidia.ops.cute_dsl.hc_up_gate_mix_small_m",)
 CALLED = {  # their functions whose results a start uses
     "transform_sf_into_required_layout": lambda sf, **_: sf,
     # FlashInfer's orders of an expert's rows, for TRT-LLM's kernels

@@ -40,11 +40,12 @@ VARIANTS = [
     "drafts+fp8_cache",
     "drafts+dcp",
 ]
-PROBED = [name for name in TRAINED if name != "qwen4_35b_a3b"]  # whose kernels need CuTe DSL and FlashInfer
-CASES = [*itertools.product(PROBED, VARIANTS), ("qwen3_4b", "channels"), ("moonlight_16b_a3b", "channels")]
+QWEN4 = "qwen4_35b_a3b"
+CASES = [*itertools.product(TRAINED, VARIANTS), ("qwen3_4b", "channels"), ("moonlight_16b_a3b", "channels")]
 REFUSED = {  # (config, setting) -> what megarl says
     **{
-        (name, "dcp"): "sliding windows or linear attention" for name in ("gemma4_12b", "nemotron_3_nano", "qwen3_5_4b")
+        (name, "dcp"): "sliding windows or linear attention"
+        for name in ("gemma4_12b", "nemotron_3_nano", "qwen3_5_4b", QWEN4)
     },
     **{
         (name, "dcp"): "does not fit this model's heads"
@@ -52,6 +53,7 @@ REFUSED = {  # (config, setting) -> what megarl says
     },
 }
 REFUSED |= {("qwen3_5_4b_terminal", word): said for (name, word), said in REFUSED.items() if name == "qwen3_5_4b"}
+REFUSED |= {(QWEN4, "drafts"): "isn't supported for Qwen4", (QWEN4, "fp8_cache"): "trained for an NVFP4 cache"}
 WARNED = {(name, "lora"): "engines get it merged" for name in ("moonlight_16b_a3b", "deepseek_v3")}
 WARNED |= {(name, "fp8_cache"): "auto stays off" for name in ("qwen3_235b_a22b", "deepseek_v3", "moonlight_16b_a3b")}
 # The layers that stay in bf16, besides an MTP head's fc. Qwen's own FP8 checkpoints keep the same ones.
@@ -60,6 +62,7 @@ UNQUANTIZED = {
     "nemotron_3_nano": {"conv1d", "gate", "in_proj", "o_proj", "qkv_proj"},
 }
 FAST_ATTENTION = {"FLASH_ATTN", "FLASH_ATTN_MLA", "FLASHMLA", "GDN_ATTN", "MAMBA2_ATTN"}
+FAST_ATTENTION |= {"PLE_SHORT_CONV_ATTN", "QWEN4_EXP_QSA_INDEXER", "QWEN4_EXP_QSA_TRITON"}
 # How their classes' names begin, in lower case. The CuTe kernels for experts come with vLLM 0.36.
 FP8_GEMMS = {"blocks": "flashinferfp8deepgemm", "channels": "cutlassfp8"}
 FAST_KERNELS = ("flashattention 3", "flashattention 4", "tritonexperts", "flashinfercutedsl", *FP8_GEMMS.values())
@@ -128,11 +131,13 @@ def test_every_gpu_config_has_its_published_model():
 @pytest.mark.processes
 @pytest.mark.parametrize(("name", "variant"), CASES)
 def test_a_config_is_fast_at_every_batch_size_or_refused(ask, name, variant):
+    if name == QWEN4 and emulated_gpu.HAS_CPU_WHEEL:
+        pytest.skip("needs vLLM 0.36: make test-current")
     words = variant.split("+")
     choices = ask(" ".join([name, *map(SETTINGS.get, words), with_shared_heads(name) if "dcp" in words else ""]))
     refusals, warnings = ([table[name, word] for word in words if (name, word) in table] for table in (REFUSED, WARNED))
     if refusals:
-        assert refusals[0] in choices["refused"]
+        assert any(refusal in choices["refused"] for refusal in refusals), choices["refused"]
         return
     assert "refused" not in choices, choices["refused"]
     assert len(choices["warnings"]) == len(warnings) and all(
