@@ -48,6 +48,17 @@ def find_graphs_for_all_drafts() -> None:
     patch(CudaGraphManager, "CudaGraphManager._init_candidates", with_larger_graphs)
 
 
+def adapt_packed_qkv() -> None:
+    """0.36 serves Phi through its transformers backend, which doesn't tell LoRA that one stored matrix holds queries,
+    keys and values. That layer then refuses its adapter. Without 0.32, the condition can go."""
+    if satisfies(imported_version("vllm"), "<0.33"):
+        return
+    from vllm.model_executor.models.transformers.fusers.packed_qkv import PackedQKVFuser
+
+    as_one_module = property(lambda fuser: {fuser.qkv_name: [fuser.qkv_name]})
+    patch(PackedQKVFuser, "PackedQKVFuser.packed_modules_mapping", as_one_module)
+
+
 def partial_loading() -> AbstractContextManager[None]:
     """Let an MTP head load a part of its tensors. From 0.34 on it always does, and this function can go."""
     try:

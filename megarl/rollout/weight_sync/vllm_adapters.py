@@ -17,6 +17,7 @@ from megarl.models.weights import Manifest
 from megarl.ops.rounding import add_stochastically
 from megarl.resharding.boxes import Box, section_of, whole_boxes
 from megarl.rollout.engines.adapters import ADAPTER_ID
+from megarl.rollout.engines.vllm_releases import adapt_packed_qkv
 from megarl.rollout.weight_sync.tracing import Route, Target
 from megarl.rollout.weight_sync.vllm_expert_adapters import ExpertBuffers, prepare_vllm_experts
 from megarl.runtime.libraries.patches import original, patch
@@ -142,4 +143,5 @@ def _with_adapter(layer: Any, x: Tensor, output: Tensor) -> Tensor:
 def prepare_vllm() -> None:
     """Call this before vLLM builds a model."""
     patch(BaseLinearLayerWithLoRA, "BaseLinearLayerWithLoRA._apply_lora_to_output", _with_adapter)
+    adapt_packed_qkv()
     prepare_vllm_experts()

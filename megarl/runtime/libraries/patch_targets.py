@@ -411,6 +411,14 @@ TARGETS = {
     ),
     "CustomOp._forward_method": vllm("model_executor.custom_op", uses=(("CustomOp.forward", "self._forward_method("),)),
     # vLLM: LoRA, MoE and Mamba on CPUs, images.
+    "PackedQKVFuser.packed_modules_mapping": vllm(
+        "model_executor.models.transformers.fusers.packed_qkv",
+        uses=(
+            ("PackedQKVFuser.update_attrs", "setattr(module, self.qkv_name, merged)"),
+            ("model_executor.models.transformers.base:Base.recursive_replace", "fuser.packed_modules_mapping"),
+        ),
+        absent_in="<0.33",
+    ),
     "LoRAModelManager._registered_adapters": vllm(
         "lora.model_manager", uses=(("LoRAModelManager.activate_adapter", "self._registered_adapters["),)
     ),
