@@ -100,13 +100,11 @@ def write_drafter(name, folder, is_trained):
     return name
 
 
-QUICK = {
+JOBS = {
     "readme": Job("qwen2", 2, f"{AWAKE} data.eval=data/test.jsonl eval.samples_per_prompt=2", says=("sleep=false",)),
     "fp8 apart": Job(
         "qwen3_moe", 2, f"{NO_DYNAMO} {APART} {FP8}channel {REPLAY} schedule.samples_per_prompt=8", FP8_WEIGHTS
     ),
-}
-FULL = {
     "llama": Job("llama", 2, f"{TP} learner.tensor_model_parallel_size=2 learner.offload=all", EXPANDABLE),
     "llama on two nodes": Job("llama", 2, f"{NO_DYNAMO} {TP} rollout.nodes_per_engine=2", launch=on_two_nodes),
     "qwen2 on Ray": Job("qwen2", 2, f"{NO_DYNAMO} rollout.placement=ray rollout.engines=1", launch=on_ray),
@@ -223,12 +221,13 @@ FULL = {
 }
 # One job of each kind of weights compares its engines' tensors with those of a model that is loaded from disk. Not
 # gpt-oss in FP8: vLLM's loader copies its experts without the hook that would quantize them.
-COMPARED = [*QUICK, "llama", "llama on two nodes", "mistral without IPC", "qwen2 adapters", "qwen2 fp8"]
+COMPARED = ["readme", "fp8 apart", "llama", "llama on two nodes", "mistral without IPC", "qwen2 adapters"]
 COMPARED += ["moonlight", "nemotron", "gemma4_moe adapters", "glm4_moe drafts", "qwen3_5_moe drafts", "qwen2 restarted"]
-COMPARED += ["qwen3_5_moe fp8", "nemotron fp8"]
-COMPARED += [name for name in FULL if "sm86" in name]
-JOBS = QUICK | FULL
+COMPARED += ["qwen2 fp8", "qwen3_5_moe fp8", "nemotron fp8"]
+COMPARED += [name for name in JOBS if "sm86" in name]
 JOBS |= {name: JOBS[name]._replace(variables=JOBS[name].variables | FROM_DISK) for name in COMPARED}
+# Those that CI runs. Users of GPUs get the current stack.
+QUICK = ("readme",) if emulated_gpu.HAS_CPU_WHEEL else ("readme", "fp8 apart")
 
 
 def faults_of(job, folder, cache, **variables):
