@@ -24,7 +24,7 @@ from megarl.types import UserError
 HEAD = 32  # the smallest head size that vLLM serves on a CPU
 FEATURES = {"intermediate_size": 256, "moe_intermediate_size": 64, "shared_expert_intermediate_size": 64}
 FEATURES |= {"moe_shared_expert_intermediate_size": 64, "moe_latent_size": 32, "hidden_size_per_layer_input": 16}
-FEATURES |= {"mamba_head_dim": 32, "ssm_state_size": 16, "global_head_dim": 2 * HEAD}
+FEATURES |= {"mamba_head_dim": 32, "ssm_state_size": 16, "global_head_dim": 2 * HEAD, "shared_intermediate_size": 256}
 FEATURES |= {"linear_key_head_dim": 64, "linear_value_head_dim": 64}  # the smallest that it serves there
 
 
@@ -41,6 +41,8 @@ def shrunken(published: dict[str, Any], layers: int) -> dict[str, Any]:
         sizes |= {"ngram_vocab_size_base": 1000, "split_ngram_parts": 1, "hc_lowrank": 16, "ple_embed_dim": 256}
     if published["model_type"] == "gemma4_text":
         sizes |= _gemma4_layers(published, layers)
+    if published["model_type"] == "granitemoehybrid":  # transformers checks these against hidden_size, though unused
+        sizes |= {"mamba_n_heads": heads, "mamba_d_head": "auto"}
     if published["model_type"] == "nemotron_h":
         pattern = "layers_block_type" if "layers_block_type" in published else "hybrid_override_pattern"
         sizes |= {pattern: _with_every_kind(published[pattern], layers), "head_dim": HEAD}

@@ -15,6 +15,7 @@ LoraTarget = Literal[
     "linear_qkv", "linear_proj", "linear_fc1", "linear_fc2", "experts",
     "q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj", "gate_up_proj", "qkv_proj",
     "q_b_proj", "kv_b_proj", "in_proj", "in_proj_qkv", "in_proj_z", "in_proj_b", "in_proj_a", "out_proj",
+    "input_linear", "output_linear",
 ]  # fmt: skip
 
 

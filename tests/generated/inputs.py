@@ -160,6 +160,10 @@ def model(cache, traits, seed):
         changes["hybrid_override_pattern"] = FAMILIES[family].keys["hybrid_override_pattern"] + "M*"
     if family.startswith("gemma4") and (layers := changes.get("num_hidden_layers")):
         changes["layer_types"] = ["sliding_attention", "full_attention"] * (layers // 2)
+    if family == "granitemoehybrid" and (layers := changes.get("num_hidden_layers")):
+        changes["layer_types"] = ["attention"] * layers
+    if family == "granitemoehybrid" and "intermediate_size" in changes:
+        changes["shared_intermediate_size"] = changes["intermediate_size"]
     if family in FAMILIES and FAMILIES[family].passes_on and "vocab_size" in changes:
         changes["vocab_size_per_layer_input"] = changes["vocab_size"]
     if has_images := "images" in traits and (family in WITH_IMAGES or family in WITH_IMAGES.values()):

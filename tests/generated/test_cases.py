@@ -48,6 +48,7 @@ OF_FAMILIES = {  # each kind of parallelism, with packing and recomputation
     "smollm3": ["layout=TP,packing=shared_prompts,engines=tensor_parallel", "layout=PP,lora=other_serving"],
     "olmo3": ["layout=TP,memory=recompute,engines=tensor_parallel", "layout=CP,lora=other_serving"],
     "granite": ["layout=PP,recipe=critic", "layout=TP,lora=on,sampling=temperature"],
+    "granitemoehybrid": ["layout=TP,lora=other_serving,engines=tensor_parallel", "layout=PP,recipe=critic"],
     "phi3": ["layout=TP,lora=other_serving,engines=tensor_parallel", "layout=PP,packing=shared_prompts"],
     "nemotron_moe": ["layout=PP,recipe=critic"],
     "nemotron_latent": ["layout=EP,memory=recompute,interruption=SIGTERM_in_update"],

@@ -118,6 +118,7 @@ JOBS = {
     "smollm3": Job("smollm3", 1, SHARED),
     "olmo3": Job("olmo3", 2, f"{TP} learner.tensor_model_parallel_size=2"),
     "granite": Job("granite", 1, NO_DYNAMO),
+    "granitemoehybrid adapters": Job("granitemoehybrid", 2, f"{NO_DYNAMO} {TP} {LORA}"),
     "phi3 adapters": Job("phi3", 2, f"{NO_DYNAMO} {TP} {LORA}"),
     "qwen3_moe adapters awake": Job("qwen3_moe", 1, f"{NO_DYNAMO} {AWAKE} {FEW} {EXPERT_LORA} {SHARED}"),
     "qwen2 restarted awake": Job(

@@ -62,7 +62,8 @@ def layouts_of(model: str) -> list[str]:
             "TP=2",
         }
     names |= {"TP=4 SP"} if model in (*DENSE, BIASED_EXPERTS, "gemma4_text", "gemma4_e", "olmo3") else set()
-    names |= {"TP=2", "DP=2", "TP=2 SP CP=2"} if model in ("smollm3", "olmo3", "granite", "phi3") else set()
+    if model in ("smollm3", "olmo3", "granite", "granitemoehybrid", "phi3"):
+        names |= {"TP=2", "DP=2", "TP=2 SP CP=2"}
     return [name for name, layout in NAMED.items() if name in names and layout.vpp == 1 and fits(family, layout)]
 
 

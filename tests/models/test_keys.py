@@ -266,6 +266,8 @@ UNDERSTOOD = {
 # name -> (the file, the key that the refusal names)
 SMALL = {"hidden_size": 64, "num_attention_heads": 4, "num_hidden_layers": 2}
 OLMO3, GRANITE, PHI3 = (SMALL | {"model_type": model_type} for model_type in ("olmo3", "granite", "phi3"))
+GRANITE4 = SMALL | {"model_type": "granitemoehybrid", "layer_types": ["attention"] * 2}
+GRANITE4 |= {"num_local_experts": 0, "position_embedding_type": "rope"}
 LONG_ROPE = {"type": "longrope", "short_factor": [1.0] * 8, "long_factor": [2.0] * 8}
 REFUSED = {
     "a bias that the family lacks": ({**QWEN3_MOE, "qkv_bias": True}, "qkv_bias=true is not supported"),
@@ -328,6 +330,15 @@ REFUSED = {
     "OLMo's yarn in windows": ({**OLMO3, "rope_parameters": {"sliding_attention": YARN}}, "only for full_attention"),
     "Granite that vLLM gives sinks": ({**GRANITE, "layer_types": ["full_attention"] * 2}, "layer_types"),
     "Granite's logits over zero": ({**GRANITE, "logits_scaling": 0}, "logits_scaling=0 is not a number above 0"),
+    "Granite 4.0 with Mamba": ({**GRANITE4, "layer_types": ["mamba", "attention"]}, "has Mamba layers (layer_types"),
+    "Granite 4.0 with experts": ({**GRANITE4, "num_local_experts": 4}, "has experts (num_local_experts is not 0);"),
+    "Granite 4.0 without RoPE": ({**GRANITE4, "position_embedding_type": "nope"}, "has no RoPE (position_embedding"),
+    "Granite 4.0 by transformers' defaults": (
+        {**SMALL, "model_type": "granitemoehybrid"},
+        'has Mamba layers (layer_types is not all "attention"), experts (num_local_experts is not 0), no RoPE',
+    ),
+    "Granite 4.0 without an MLP": ({**GRANITE4, "shared_intermediate_size": 0}, "shared_intermediate_size=0"),
+    "Granite 4.0 with heads that vLLM lacks": ({**GRANITE4, "head_dim": 32}, "head_dim=32"),
     "Phi-3's window": ({**PHI3, "sliding_window": 2047}, "sliding_window=2047"),
     "a factor of LongRoPE that vLLM ignores": (
         {**PHI3, "rope_scaling": {**LONG_ROPE, "attention_factor": 1.5}},

@@ -9,6 +9,8 @@ LINEAR = {
     **{f"{hf}.{x}_proj": "self_attention.linear_qkv" for hf in ("self_attn", "mixer") for x in "qkv"},
     "self_attn.qkv_proj": "self_attention.linear_qkv",
     "mlp.gate_up_proj": "mlp.linear_fc1",
+    "shared_mlp.input_linear": "mlp.linear_fc1",
+    "shared_mlp.output_linear": "mlp.linear_fc2",
     "mixer.o_proj": "self_attention.linear_proj",
     "mixer.in_proj": "self_attention.in_proj",
     "self_attn.o_proj": "self_attention.linear_proj",

@@ -22,6 +22,7 @@ SMALL |= {"moe_intermediate_size": 64, "q_lora_rank": 64, "first_k_dense_replace
 SMALL |= {"linear_num_key_heads": 2, "linear_num_value_heads": 4, "shared_expert_intermediate_size": 96}
 SMALL |= {"hidden_size_per_layer_input": 16, "vocab_size_per_layer_input": 384, "num_kv_shared_layers": 2}
 SMALL |= {"mamba_num_heads": 4, "n_groups": 2, "moe_shared_expert_intermediate_size": 96, "moe_latent_size": 96}
+SMALL |= {"shared_intermediate_size": 128, "mamba_d_head": 4}
 SMALL |= {
     "hc_lowrank": 16,
     "ple_embed_dim": 64,
@@ -166,6 +167,9 @@ def _layer(row, kind, text, number, is_stacked):
         shapes |= _under("self_attn.", _latent_attention(text) if text["kv_lora_rank"] else _attention(kind, text))
     if "inv_freq" in row.extra:
         shapes["self_attn.rotary_emb.inv_freq"] = (32,)
+    if features := text["shared_intermediate_size"]:
+        mlp = {"input_linear.weight": (2 * features, hidden), "output_linear.weight": (hidden, features)}
+        return shapes | _under("shared_mlp.", mlp)
     has_experts = text["num_experts_per_tok"] and number >= (text["first_k_dense_replace"] or 0)
     mlp = _experts(kind, text, is_stacked) if has_experts else _mlp(hidden, text["intermediate_size"])
     if kind == "phi3":

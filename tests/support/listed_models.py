@@ -277,6 +277,16 @@ GRANITE_4_1 |= {"init_method": "mup", "initializer_range": 0.1, "residual_multip
 GRANITE_4_2 = GRANITE | sizes(40, 2560, 8192, 40, 8, 100352, 131072) | {"initializer_range": 0.1, TIE: False}
 GRANITE_4_2 |= dict.fromkeys(("embedding_multiplier", "residual_multiplier", "logits_scaling"), 1.0)
 GRANITE_4_2 |= {"attention_multiplier": 0.015625, "rope_parameters": {"rope_theta": 10000000, "rope_type": "default"}}
+GRANITE_4_0 = (
+    without(GRANITE, "mlp_bias") | sizes(28, 1024, 2048, 16, 4, 100352, 32768) | {"residual_multiplier": 0.263}
+)
+GRANITE_4_0 |= {"model_type": "granitemoehybrid", "architectures": ["GraniteMoeHybridForCausalLM"]}
+GRANITE_4_0 |= {"attention_multiplier": 0.015625, "logits_scaling": 4, "init_method": "mup", "initializer_range": 0.1}
+GRANITE_4_0 |= {"layer_types": ["attention"] * 28, "position_embedding_type": "rope", "shared_intermediate_size": 2048}
+GRANITE_4_0 |= {"num_local_experts": 0, "num_experts_per_tok": 0, "normalization_function": "rmsnorm"}
+GRANITE_4_0 |= {"output_router_logits": False, "router_aux_loss_coef": 0.01}
+GRANITE_4_0 |= {"mamba_n_heads": 128, "mamba_d_head": 16, "mamba_expand": 2, "mamba_n_groups": 1, "mamba_d_state": 256}
+GRANITE_4_0 |= {"mamba_chunk_size": 256, "mamba_d_conv": 4, "mamba_conv_bias": True, "mamba_proj_bias": False}
 PHI = causal("phi3", "Phi3", 1e-5, 10000.0, attention_bias=False, embd_pdrop=0.0, resid_pdrop=0.0, pad_token_id=0)
 PHI_4 = PHI | sizes(40, 5120, 17920, 40, 10, 100352, 16384) | {"rope_theta": 250000, "rope_scaling": None}
 PHI_4 |= {"auto_map": {}, "original_max_position_embeddings": 16384, "sliding_window": None}
@@ -408,6 +418,7 @@ LISTED = {
     "Olmo-3-7B": Listed(7.298, olmo3(32, 4096, 11008, 32, 32), "GPT2Tokenizer"),
     "Olmo-3-32B": Listed(32.23, olmo3(64, 5120, 27648, 40, 8), "GPT2Tokenizer"),
     "granite-3.3-8b": Listed(8.17, GRANITE | sizes(40, 4096, 12800, 32, 8, 49159, 131072), "GPT2Tokenizer"),
+    "granite-4.0-350m": Listed(0.3524, GRANITE_4_0, "GPT2Tokenizer"),
     "granite-4.1-30b": Listed(28.87, GRANITE_4_1, "GPT2Tokenizer"),
     "granite-4.2-3b": Listed(3.66, GRANITE_4_2, "GPT2Tokenizer"),
     "phi-4": Listed(14.66, PHI_4, "GPT2Tokenizer"),

@@ -118,6 +118,9 @@ NEMOTRON_LATENT["hybrid_override_pattern"] = "MEM*E"
 SMOLLM3 = {"rope_parameters": YARN | {"rope_theta": 10000.0}}
 OLMO3 = {"sliding_window": 8, "rope_scaling": YARN | {"attention_factor": 1.2}}
 GRANITE = {"embedding_multiplier": 3.0, "attention_multiplier": 0.1, "residual_multiplier": 0.5, "logits_scaling": 1.5}
+# As published, but with an MLP whose size is not intermediate_size.
+GRANITE4 = GRANITE | {"layer_types": ["attention"] * 4, "position_embedding_type": "rope"}
+GRANITE4 |= {"num_local_experts": 0, "num_experts_per_tok": 0, "shared_intermediate_size": 64}
 # Phi-4-mini's RoPE, but with one set of factors: transformers would choose by the batch. test_long_rope.py has two.
 LONG_ROPE = {"rope_type": "longrope"} | dict.fromkeys(("short_factor", "long_factor"), [1 + i / 4 for i in range(12)])
 PHI3 = {"partial_rotary_factor": 0.75, "original_max_position_embeddings": 128, "rope_parameters": LONG_ROPE}
@@ -165,6 +168,7 @@ FAMILIES |= {
     "olmo3": Family(keys=OLMO3),
     "granite": Family(tied=True, keys=GRANITE),
     "phi3": Family(tied=True, keys=PHI3),
+    "granitemoehybrid": Family(tied=True, keys=GRANITE4),
 }
 
 

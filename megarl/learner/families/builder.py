@@ -85,7 +85,7 @@ class Builder:
         None for a part that the layer lacks."""
         if self.arch.norms_behind:
             return hf_layer.post_attention_layernorm, hf_layer.post_feedforward_layernorm
-        return hf_layer.self_attn, hf_layer.mlp
+        return hf_layer.self_attn, getattr(hf_layer, self.arch.mlp_module)
 
 
 def _rotate_windows_apart(model: GPTModel, device: torch.device) -> None:

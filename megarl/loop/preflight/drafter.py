@@ -10,7 +10,8 @@ from megarl.models.drafter import DraftModel, drafter_folder
 from megarl.models.storage.hub import pinned_name
 from megarl.types import UserError
 
-WITHOUT_HIDDEN_STATES = ("gemma3_text", "glm4_moe", "glm4_moe_lite")  # vLLM's models that lack SupportsEagle3
+# vLLM's models that lack SupportsEagle3
+WITHOUT_HIDDEN_STATES = ("gemma3_text", "glm4_moe", "glm4_moe_lite", "granitemoehybrid")
 
 
 def check_drafter(config: Config, arch: Architecture, model_type: str, *, weights: bool = True) -> None:
