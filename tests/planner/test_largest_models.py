@@ -6,6 +6,7 @@ from unittest.mock import MagicMock
 
 import pytest
 from listed_models import LISTED
+from published_models import published_files
 from sync_table import H100, shipped
 
 from megarl.commands.plan import plan
@@ -36,6 +37,16 @@ def test_a_layout_is_found_where_peers_need_cpu_adam(model, gpus, base, tmp_path
     first = json.loads(capsys.readouterr().out)[0]
     assert first["settings"]["learner.optimizer_cpu_offload"] and first["disk_gib"]["checkpoints"]
     assert first["host_gib"]["CPU optimizer"] >= 16 * LISTED[model].billions * 1e9 / GIB / (gpus / 8) * 0.99
+
+
+@pytest.mark.full
+def test_qwen4_fits_one_node_of_h200s_with_its_optimizer_on_the_gpus(tmp_path, capsys):
+    (tmp_path / "config.json").write_text(json.dumps(published_files("qwen4_35b_a3b")["config.json"]))
+    one_node = ["learner.world_size=8", "learner.pipeline_model_parallel_size=1", "rollout.engines=2"]
+    config = load_config("qwen4_35b_a3b", [f"model.path={tmp_path}", *one_node])
+    plan(argparse.Namespace(gpus=8, gpu="h200", json=True), config)
+    first = json.loads(capsys.readouterr().out)[0]
+    assert not first["settings"].get("learner.optimizer_cpu_offload")
 
 
 def test_fp8_engines_hold_a_byte_for_each_weight_of_the_layers():
