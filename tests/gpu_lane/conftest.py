@@ -88,9 +88,11 @@ def _make_bf16_model(folder):
         return
     family, changes = MODELS.get(folder.name, (folder.name, {}))
     file = make_model(folder, family, **changes) / "model.safetensors"
-    tensors = {
+    tensors = load_file(file)
+    tensors |= {
         name: tensor.bfloat16().float() / (2 if ".layers." in name and tensor.dim() > 1 else 1)
-        for name, tensor in load_file(file).items()
+        for name, tensor in tensors.items()
+        if tensor.is_floating_point()
     }
     if family == "olmo3":  # a norm follows each of its branches, queries and keys, and would undo the halving
         tensors |= {name: x / 2 for name, x in tensors.items() if ".layers." in name and "norm" in name}

@@ -198,7 +198,8 @@ def check_fast_paths(case, learner):
     assert config.gradient_accumulation_fusion == fused, "fast paths: fusions"
     assert config.bias_activation_fusion == (fused and config.gated_linear_unit), "fast paths: fusions"
     if config.with_transformer_engine:
-        assert state.kernels["attention"] and state.kernels["gemm"], "fast paths: Transformer Engine's layers"
+        attention_kernel = "attend" if learner.arch.key_budget else "attention"  # Qwen4 has megarl's sparse kernel
+        assert state.kernels[attention_kernel] and state.kernels["gemm"], "fast paths: Transformer Engine's layers"
         grouped = any(
             name.endswith("experts.linear_fc1.weight0") for name, _ in learner.policy.module.named_parameters()
         )
