@@ -1,8 +1,10 @@
 """Warn when a run's rewards can't be trusted: the verifier fails often, or no response has the required form."""
 
+import math
 from collections import Counter
 from collections.abc import Collection, Hashable, Sequence
 
+from megarl.config.reward import RewardConfig
 from megarl.monitoring.alarm_rules import FAILED_VERDICTS
 from megarl.plugins.loader import gives_scores
 from megarl.recipes.recipe import Recipe
@@ -41,7 +43,7 @@ def nothing_to_reward(
 ) -> str | None:
     """Return a one-line warning if a run's first responses show that nothing can be learned, else None.
 
-    None of them has the form that the reward `name` asks for, or their scores are all on one side of `correct_at`.
+    None of them has the form that the reward `name` asks for, or their scores differ and all reach `correct_at`.
     """
     asked = [verdict.status for verdict in verdicts if verdict.status not in FORMLESS]  # the others reach no function
     if set(asked) == {RewardStatus.ABSTAINED}:
@@ -53,26 +55,13 @@ def nothing_to_reward(
             name="all_abstained",
             responses=len(asked),
         )
-    best = max((verdict.score or 0.0 for verdict in verdicts), default=0.0)
-    if (
-        correct_at is not None and 0 < best < correct_at and RewardStatus.CORRECT not in asked
-    ):  # scores of the user's function or environment
-        return alarm(
-            ADVICE,
-            f"the best of the first {len(verdicts)} scores is {best:.3g}, and all count as wrong because "
-            f"they are below reward.correct_at={correct_at:g}; start a run with a lower threshold, or recipes "
-            "that filter have nothing to learn",
-            label=REWARD_ALARM,
-            name="all_below_threshold",
-            responses=len(verdicts),
-        )
     scores = {verdict.score or 0.0 for verdict in verdicts if verdict.status in FINISHED}
-    if correct_at is not None and len(scores) > 1 and not min(scores) < correct_at <= max(scores):
+    if correct_at is not None and len(scores) > 1 and min(scores) >= correct_at and RewardStatus.WRONG not in asked:
         return warning(
             ADVICE,
             f"the first {len(verdicts)} scores are {min(scores):.3g} to {max(scores):.3g}, and with "
-            f"reward.correct_at={correct_at:g} all count as {'wrong' if min(scores) < correct_at else 'correct'}, and "
-            "this recipe relies on correctness; start a run with another threshold, or with recipe=grpo",
+            f"reward.correct_at={correct_at:g} all count as correct, and this recipe relies on correctness; start a "
+            "run with another threshold, or with recipe=grpo",
         )
     if name == "format":
         met, wanted = (
@@ -99,6 +88,61 @@ def nothing_to_reward(
         responses=len(verdicts),
         truncated=cut,
     )
+
+
+class ThresholdWatch:
+    """Says once that graded scores all lie below reward.correct_at. It watches until the first correct response.
+
+    Equal scores of at most 0 show nothing about the threshold: a binary reward gives them on hard problems.
+    """
+
+    def __init__(self, reward: RewardConfig, recipe: Recipe) -> None:
+        self._correct_at = reward.correct_at
+        self._deciding_term = reward.deciding_term
+        self._recipe = recipe
+        self._is_done = False
+        self._group_count = 0
+        self._score_count = 0
+        self._lowest = math.inf
+        self._best = -math.inf
+
+    def message(self, groups: Sequence[SampleGroup], verdicts: Sequence[Verdict]) -> str | None:
+        """Count these training groups and their verdicts, and return the line to say, if it is due."""
+        if self._is_done or self._correct_at is None:
+            return None
+        if any(verdict.status is RewardStatus.CORRECT for verdict in verdicts):
+            self._is_done = True
+            return None
+        scores = [self._deciding_score(verdict) for verdict in verdicts if verdict.status is RewardStatus.WRONG]
+        self._group_count += sum(any(sample.status in FINISHED for sample in group.drawn) for group in groups)
+        self._score_count += len(scores)
+        self._lowest = min([self._lowest, *scores])
+        self._best = max([self._best, *scores])
+        is_graded = self._best > 0 or self._lowest < self._best
+        if self._group_count < ENOUGH_PROMPTS or not is_graded or self._best >= self._correct_at:
+            return None
+        self._is_done = True
+        return self._line()
+
+    def _deciding_score(self, verdict: Verdict) -> float:
+        """Return the score that was compared with the threshold: that of the deciding term, or else the whole."""
+        return verdict.parts.get(self._deciding_term or "", verdict.score or 0.0)
+
+    def _line(self) -> str:
+        fact = (
+            f"the best of the first {self._score_count} scores is {self._best:.3g}, and all count as wrong because "
+            f"they are below reward.correct_at={self._correct_at:g}"
+        )
+        fix = (
+            "if right answers score less than that, start a run with a lower threshold, or with any penalty as its own "
+            "term of reward.name"
+        )
+        if not self._recipe.correctness_fields:
+            return warning(ADVICE, f"{fact}, so pass rates are 0, though the recipe learns from the scores; {fix}")
+        text = f"{fact}, and recipe {self._recipe.name} relies on correct responses; {fix}"
+        if self._best <= 0:  # these may well be the scores of wrong answers
+            return warning(ADVICE, text)
+        return alarm(ADVICE, text, label=REWARD_ALARM, name="all_below_threshold", responses=self._score_count)
 
 
 def score_warning(recipe: Recipe, groups: Sequence[SampleGroup]) -> str | None:

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 import pytest
 
 from megarl.config import load_config
-from megarl.monitoring.reward_alarms import MOST_PROMPTS, Alarm, nothing_to_reward
+from megarl.monitoring.reward_alarms import MOST_PROMPTS, Alarm, ThresholdWatch, nothing_to_reward
 from megarl.rewards.pool import RewardPool, Verdict
 from megarl.rollout.task import Task
 from megarl.types import RewardStatus, Sample, SampleGroup
@@ -101,10 +101,42 @@ def scored(*scores):
     return [Verdict(RewardStatus.WRONG, None, "", score) for score in scores]
 
 
-def test_scores_that_never_count_as_right_are_told():
-    message = nothing_to_reward("mine:reward", scored(0.25, 0.75), ["", ""])
-    assert "the best of the first 2 scores is 0.75" in message and "reward.correct_at=1" in message
-    assert nothing_to_reward("math", scored(0.25, 0.75), ["", ""]) == message  # an environment's
+def watched(steps, *overrides):
+    """Return what is said in each step, whose eight groups all have these verdicts."""
+    config = load_config("quickstart", ["reward.name=mine:reward", *overrides])
+    watch, said = ThresholdWatch(config.reward, config.recipe), []
+    for step_verdicts in steps:
+        samples = [Sample(0, None, None, "", "stop", None, verdict.status) for verdict in step_verdicts]
+        said.append(watch.message([SampleGroup(None, samples)] * 8, step_verdicts * 8))
+    return said
+
+
+@pytest.mark.parametrize(
+    ("recipe", "effect"), [("grpo", "pass rates are 0"), ("dapo", "relies on correct"), ("raft", "relies on correct")]
+)
+@pytest.mark.parametrize("scores", [(-0.02, 0.978), (-9, -2)])
+def test_scores_that_never_count_as_right_are_told_once(recipe, effect, scores):
+    message, again = watched([scored(*scores)] * 2, f"recipe={recipe}")
+    assert f"the best of the first 16 scores is {scores[1]}," in message and "reward.correct_at=1" in message
+    assert effect in message and again is None
+    assert message.startswith("reward alarm") == (recipe != "grpo" and scores[1] > 0)
+
+
+def test_the_threshold_is_watched_until_a_response_is_correct():
+    assert watched([scored(0, 0)] * 3) == [None] * 3, "hard problems"
+    assert "first 32 scores is 0.9," in watched([scored(0, 0), scored(0, 0.9)])[1]
+    assert watched([of(RewardStatus.CORRECT), scored(0, 0.9)]) == [None, None]
+    assert watched([scored(0, 0.9)], "recipe=grpo", "reward.correct_at=null") == [None]
+
+
+def test_only_the_deciding_term_is_compared_with_the_threshold():
+    def said(score, *overrides):
+        verdict = Verdict(RewardStatus.WRONG, None, "", score + 0.2, {"mine:reward": score, "format": 1.0})
+        return watched([[verdict]], "reward.name=mine:reward + 0.2 * format", *overrides)[0]
+
+    assert said(0.0) is None
+    assert "scores is 0.9," in said(0.9, "reward.correct_term=mine:reward")
+    assert "scores is 0.2," in said(0.0, "reward.correct_term=sum")
 
 
 def test_a_function_that_never_has_a_verdict_is_told():

@@ -235,7 +235,6 @@ def test_scores_that_a_recipe_which_counts_correct_responses_cannot_use_are_told
         verdicts = [Verdict(one.status, None, "", one.score) for one in group(*scores).samples]
         return nothing_to_reward("own:right", verdicts, [""] * len(scores)) or ""
 
-    assert "-9 to -2, and with reward.correct_at=1 all count as wrong" in said(-9, -2, "truncated")
     assert "all count as correct" in said(2, 7) and not said(-1, -1) + said(-1, 1) + said(1, 1, "truncated")
     (penalised := group(1, 0)).samples[0].score = -0.5
     assert "-0.5 doesn't become likelier" in score_warning(Recipe.named("raft_pp"), [penalised])
