@@ -132,7 +132,7 @@ def run_steps(
             with phase("export"):
                 job.export_final(learner)
             if not is_rehearsal:
-                log.say(f"trained model: {log.folder}/hf")
+                job.announce_export()
     return learner
 
 
