@@ -15,7 +15,7 @@ from megarl.config import Config, load_config
 from megarl.config.jobs import JOBS
 from megarl.config.load import load_job
 from megarl.config.shipped import CONFIGS, built_in_name, copy_config
-from megarl.models.storage.hub import is_hub_id
+from megarl.models.storage.hub import HubUnreachable, is_hub_id
 from megarl.planner.gpus import GPUS
 from megarl.runtime.distributed.rank import join_launcher
 from megarl.runtime.files import path
@@ -128,7 +128,14 @@ def _plan(options: argparse.Namespace) -> None:
         and not any(w.startswith("--gpus") for w in options.arguments)
     ):
         options.gpus = gpus_of(config, config.learner.world_size or options.gpus)
-    plan(options, with_models(config, weights=False))
+    try:
+        config = with_models(config, weights=False)
+    except HubUnreachable as error:
+        raise UserError(
+            f"{error}; a plan needs no weights, so add `config.json --local-dir DIR` to that command, and name DIR as "
+            "the model"
+        ) from None
+    plan(options, config)
 
 
 def _study(options: argparse.Namespace) -> None:

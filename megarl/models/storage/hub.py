@@ -34,6 +34,10 @@ ADVICE = {
 }
 
 
+class HubUnreachable(UserError):
+    """A model is not in the cache, and the hub can't be asked for it."""
+
+
 def is_hub_id(name: str) -> bool:
     """Return whether a name is a hub id. It is a path if its first part exists here."""
     found = HUB_ID.fullmatch(name)
@@ -86,7 +90,8 @@ def download(
         return folder
     except Exception as error:  # the client raises dozens of types
         why = hub_answer(error, name, "model") or f"the download failed ({first_line(error)}); try again"
-        raise UserError(f"{key}{name}: {why}") from None
+        error_type = HubUnreachable if _why_unreachable(error) else UserError
+        raise error_type(f"{key}{name}: {why}") from None
 
 
 def resolve(name: str, kind: Kind) -> str:
@@ -198,15 +203,27 @@ def hub_answer(error: BaseException, name: str, kind: Kind) -> str | None:
         )
     if answer is not None:
         return f"{_said(answer)}; {ADVICE.get(answer.response.status_code, 'try again')}"
-    lost = [cause for cause in causes if type(cause).__module__.startswith(("httpx", "httpcore"))]
-    if not lost and not any(isinstance(cause, errors.OfflineModeIsEnabled) for cause in causes):
+    if (cause := _why_unreachable(error)) is None:
         return None
-    cause = f"the hub can't be reached ({first_line(lost[0])})" if lost else "HF_HUB_OFFLINE is set"
     commit = cached_commit(name, kind) or revision
     is_begun = kind == "model" and commit and (cache_folder(repo, kind) / "snapshots" / commit).is_dir()
     state = "only partly cached" if is_begun else "not in the cache"
     options = " --repo-type dataset" * (kind == "dataset") + f" --revision {revision}" * bool(revision)
     return f"no such {place}, {state}, and {cause}; run `hf download {repo}{options}` where it can be fetched"
+
+
+def _why_unreachable(error: BaseException) -> str | None:
+    """Return why the hub gave no answer; None if it did answer, or if the error isn't about the hub."""
+    from huggingface_hub import errors
+
+    causes = _causes(error)
+    if any(isinstance(cause, errors.HfHubHTTPError) for cause in causes):
+        return None
+    if lost := [cause for cause in causes if type(cause).__module__.startswith(("httpx", "httpcore"))]:
+        return f"the hub can't be reached ({first_line(lost[0])})"
+    if any(isinstance(cause, errors.OfflineModeIsEnabled) for cause in causes):
+        return "HF_HUB_OFFLINE is set"
+    return None
 
 
 def pinned_name(folder: str) -> str:
