@@ -1,6 +1,7 @@
 """What `megarl eval` evaluates when it is given a run's folder, or the config that a run has recorded."""
 
 import re
+import shlex
 from pathlib import Path
 
 from megarl.config.jobs import JOBS
@@ -30,7 +31,9 @@ def evaluation_of(config: str, overrides: list[str]) -> tuple[str, list[str]]:
     if is_folder and held == "eval":
         return str(config_file(path)), overrides
     if is_folder and held not in JOBS:
-        raise UserError(f"{config} holds no run; name a run's folder or a config, which takes a model in model.path")
+        overrides = [f"model.path={config}", f"run.dir=evals/{path.resolve().name}"]
+        command = shlex.join(["megarl", "eval", "CONFIG", *overrides])
+        raise UserError(f"{config} holds no run; a model needs a config that names the data and reward: {command}")
     if run is None or held not in JOBS:
         return config, overrides
     given = dict(override.partition("=")[::2] for override in overrides)

@@ -54,7 +54,9 @@ def test_the_advice_for_a_runs_own_config_leads_to_the_trained_model():
 
 def test_another_folder_is_refused_unless_a_built_in_config_has_its_name():
     Path("other").mkdir()
-    with pytest.raises(UserError, match="^other holds no run; .* model.path$"):
+    with pytest.raises(
+        UserError, match="^other holds no run; .*: megarl eval CONFIG model.path=other run.dir=evals/other$"
+    ):
         evaluation_of("other", [])
     Path("quickstart").mkdir()
     assert evaluation_of("quickstart", []) == ("quickstart", [])
