@@ -12,21 +12,23 @@ from difficulties import CASES, WIDTHS, implementations
 from megarl.ops import linear, linear_loss, sampling_masks, tuning
 
 
-def pytest_collection_modifyitems(items):
-    """Kernels take seconds in the interpreter: the quick look is test_kernels.py, and a case or two of each other."""
-    for item in items:
-        quick = {
-            "test_linear.py": "triton" not in item.name,
-            "test_linear_loss.py": "triton" not in item.name,
-            "test_logits.py": "triton" not in item.name or "plain" in item.name,
-            "test_epilogue.py": "k3 entropy 0.01" in item.name,
-        }
-        if not quick.get(item.path.name, True):
-            item.add_marker(pytest.mark.slow)
-        if torch.cuda.is_available():
-            item.add_marker(pytest.mark.processes)  # Triton's compiler starts some
-        elif "triton" in item.name and not _is_of_the_selection(item):
-            item.add_marker(pytest.mark.full)
+def pytest_itemcollected(item):
+    """Kernels take seconds in the interpreter: the quick look is test_kernels.py, and a case or two of each other.
+
+    This hook gets only this folder's tests, and runs before the tiers are chosen by their marks.
+    """
+    quick = {
+        "test_linear.py": "triton" not in item.name,
+        "test_linear_loss.py": "triton" not in item.name,
+        "test_logits.py": "triton" not in item.name or "plain" in item.name,
+        "test_epilogue.py": "k3 entropy 0.01" in item.name,
+    }
+    if not quick.get(item.path.name, True):
+        item.add_marker(pytest.mark.slow)
+    if torch.cuda.is_available():
+        item.add_marker(pytest.mark.processes)  # Triton's compiler starts some
+    elif "triton" in item.name and not _is_of_the_selection(item):
+        item.add_marker(pytest.mark.full)
 
 
 def _is_of_the_selection(item):
