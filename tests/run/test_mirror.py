@@ -176,7 +176,8 @@ def test_after_any_upload_that_is_cut_off_the_run_ends_as_an_undisturbed_one(sha
 @pytest.mark.parametrize("text", ["", "step_00000", None])
 def test_a_damaged_record_is_taken_from_its_verified_copy_and_repaired(name, text, tmp_path, capsys):
     first, second = Machine(tmp_path, "first"), Machine(tmp_path, "second")
-    first.train(0, [1, 2])
+    first.train(0, [1])  # a record that only the last index has might be missing because its upload was cut off
+    first.train(1, [2])
     file, content = first.bucket / name, (first.bucket / name).read_bytes()
     file.unlink() if text is None else file.write_text(text)
     assert second.fetch() and steps_in(second.folder) == [2]
