@@ -12,9 +12,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import psutil
-
 from megarl.runtime.distributed.rdma import is_selected, nccl_plugin, pinnable_bytes, verbs_devices
+from megarl.runtime.libraries.cudnn import cudnn_folders, share_cudnn_of_torch
 from megarl.runtime.libraries.known_defects import DEFECTS, defects_here
 from megarl.runtime.libraries.versions import package_versions
 from megarl.runtime.machine import has_bf16_products
@@ -71,12 +70,13 @@ def layers() -> Finding:
 
     if find_spec("transformer_engine"):
         try:
+            share_cudnn_of_torch()
             importlib.import_module("transformer_engine.pytorch")
         except Exception as error:  # its extension is missing, or built against another torch
             return Finding(f"Transformer Engine doesn't load: {error}", "fails", f"install it as in {INSTALLATION}")
 
         if len(folders := cudnn_folders()) > 1:
-            fix = "take the system's cuDNN out of LD_LIBRARY_PATH, CUDNN_HOME and CUDA_HOME; torch brings its own"
+            fix = "take the system's cuDNN out of LD_LIBRARY_PATH and LD_PRELOAD; torch brings its own"
             return Finding(f"Transformer Engine mixes the cuDNN libraries of {' and '.join(folders)}", ADVICE, fix)
 
     from megarl.config.attention import Kernels, wrong_packed_gradients
@@ -88,12 +88,6 @@ def layers() -> Finding:
         return Finding("megarl's own, with torch's FlashAttention")
     fix = "for FP8 and its fused kernels, run python tools/install_gpu.py --transformer-engine"
     return Finding("megarl's own, which are slower: Transformer Engine isn't installed", ADVICE, fix)
-
-
-def cudnn_folders() -> list[str]:
-    """Return the folders from which this process has loaded libraries of cuDNN."""
-    files = (Path(mapped.path) for mapped in psutil.Process().memory_maps())
-    return sorted({str(file.parent) for file in files if re.fullmatch(r"libcudnn\w*\.so[.\d]*", file.name)})
 
 
 def optimizer() -> Finding:

@@ -7,8 +7,12 @@ prepares torch for machines without a GPU.
 import logging
 import os
 import warnings
+from importlib.util import find_spec
+
+import torch
 
 from megarl.learner import cpu
+from megarl.runtime.libraries.cudnn import share_cudnn_of_torch
 from megarl.runtime.libraries.supported import LEARNER, check_libraries
 
 for logger in ("megatron", "torch.utils.cpp_extension"):  # the latter looks for a GPU when Megatron is imported
@@ -29,3 +33,5 @@ for message in (
 os.environ.setdefault("FLA_DISABLE_BACKEND_DISPATCH", "1")
 check_libraries(*LEARNER)
 cpu.install()
+if torch.cuda.is_available() and find_spec("transformer_engine"):
+    share_cudnn_of_torch()

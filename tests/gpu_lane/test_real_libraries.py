@@ -1,4 +1,4 @@
-"""Transformer Engine's compiled library loads beside the cuBLAS that megarl's install or its manual gives it."""
+"""Transformer Engine's compiled library loads beside the cuBLAS that megarl gives it, and takes torch's cuDNN."""
 
 import os
 import subprocess
@@ -18,6 +18,14 @@ import ctypes, os, sys
 ctypes.CDLL("libnvrtc.so.13", os.RTLD_GLOBAL)
 print(ctypes.CDLL(sys.argv[1], os.RTLD_GLOBAL | os.RTLD_LAZY).nvte_cublas_gemm)  # as `import transformer_engine` does
 """
+LOAD_CUDNN = """
+import runpy, sys, torch
+from megarl.runtime.libraries.cudnn import cudnn_folders, share_cudnn_of_torch
+if sys.argv[2] == "shared":
+    share_cudnn_of_torch()
+runpy.run_path(sys.argv[1])["_load_cuda_library"]("cudnn")  # as `import transformer_engine` does
+print(*cudnn_folders())
+"""
 
 
 def load(library, sites, scratch):
@@ -36,3 +44,17 @@ def test_the_current_library_needs_the_cublas_that_doctor_names(tmp_path):
     done = load(CURRENT, [CURRENT, site], tmp_path)
     assert done.returncode == 0, done.stderr
     assert "undefined symbol: cublasLt" in load(CURRENT, [site], tmp_path).stderr, "torch's own cuBLAS is enough now"
+
+
+def test_the_cudnn_of_a_cuda_toolkit_is_not_loaded_beside_torchs(tmp_path):
+    subprocess.run(["c++", "-shared", "-x", "c++", os.devnull, "-o", tmp_path / "libcudnn.so.9.1"], check=True)
+    (of_torch,) = CURRENT.parent.glob("lib/*/site-packages/nvidia/cudnn/lib")
+    loader = CURRENT.parent / "emulated-gpu/transformer_engine/common/__init__.py"
+    variables = os.environ | {"CUDA_HOME": str(tmp_path), "NVTE_PROJECT_BUILDING": "1"}  # which skips its own loading
+
+    def folders(mode):
+        command = [sys.executable, "-c", LOAD_CUDNN, loader, mode]
+        return set(subprocess.check_output(command, env=variables, text=True).split())
+
+    assert folders("shared") == {str(of_torch)}
+    assert folders("alone") == {str(of_torch), str(tmp_path)}, "Transformer Engine takes torch's by itself now"
