@@ -17,10 +17,11 @@ def release_options() -> dict[str, Any]:
     """Return the engine arguments that turn off a later release's new defaults. Without 0.32, they always apply.
 
     The extensible KV cache sizes itself from the memory that is free after warm-up, which a colocated learner changes.
+    On Blackwell, expert-parallel engines would exchange tokens through FlashInfer, whose buffers the planner omits.
     """
     from vllm import EngineArgs
 
-    options = {"enable_extensible_kv_cache": False}
+    options = {"enable_extensible_kv_cache": False, "all2all_backend": "allgather_reducescatter"}
     return {name: value for name, value in options.items() if name in inspect.signature(EngineArgs).parameters}
 
 
