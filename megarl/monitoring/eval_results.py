@@ -8,13 +8,13 @@ from typing import Any
 from rich.table import Table
 from rich.text import Text
 
-from megarl.config import Config
+from megarl.config import Config, RewardConfig
 from megarl.config.rollout import used_temperature
 from megarl.monitoring.pass_at_k import Estimate, Interval, mean_estimates, reported_ks, set_estimates
 from megarl.monitoring.scores import part_means
 from megarl.rewards.tally import count_abstentions, tally
 from megarl.samples.figures import ABSTENTIONS, MISSING, left_out
-from megarl.samples.table import StoredGroup, by_set, problem_identity
+from megarl.samples.table import StoredGroup, StoredSample, by_set, problem_identity
 from megarl.types import RewardStatus
 
 Results = dict[str, tuple[dict[str, Estimate], dict[str, Any]]]  # set -> (metric -> estimate, further numbers)
@@ -121,6 +121,26 @@ class Summary:
             if name != "mean" and (counts := left_out(details[MISSING], details[ABSTENTIONS])):
                 again = "; megarl eval --responses grades them again" if details[MISSING] else ""
                 yield f"the results of {name} leave out samples without a verdict ({counts}){again}"
+        for name, groups in by_set(self._groups).items():
+            rows = [row for group in groups for row in group]
+            reward = self._config.of_tasks.get(rows[0].task or "", self._config).reward
+            if remark := _below_threshold(name, rows, reward):
+                yield remark
+
+
+def _below_threshold(name: str, rows: Sequence[StoredSample], reward: RewardConfig) -> str | None:
+    """Return a remark if a set's pass rates are 0 although some of its samples have a positive score."""
+    if reward.correct_at is None or any(row.correct for row in rows):
+        return None
+    wrong = [row for row in rows if row.status is RewardStatus.WRONG]
+    scores = [(row.parts or {}).get(reward.deciding_term or "", row.reward or 0.0) for row in wrong]
+    best = max(scores, default=0.0)
+    if not 0 < best < reward.correct_at:
+        return None
+    return (
+        f"no sample of {name} counts as correct: its best score is {best:.3g}, below "
+        f"reward.correct_at={reward.correct_at:g}; if right answers score less than that, lower the threshold"
+    )
 
 
 def _as_json(estimate: Estimate) -> dict[str, Any]:

@@ -4,9 +4,11 @@ from types import SimpleNamespace
 import pytest
 
 from megarl.config import load_config
+from megarl.monitoring.eval_results import Summary
 from megarl.monitoring.reward_alarms import MOST_PROMPTS, Alarm, ThresholdWatch, nothing_to_reward
 from megarl.rewards.pool import RewardPool, Verdict
 from megarl.rollout.task import Task
+from megarl.samples.table import StoredSample
 from megarl.types import RewardStatus, Sample, SampleGroup
 
 
@@ -137,6 +139,26 @@ def test_only_the_deciding_term_is_compared_with_the_threshold():
     assert said(0.0) is None
     assert "scores is 0.9," in said(0.9, "reward.correct_term=mine:reward")
     assert "scores is 0.2," in said(0.0, "reward.correct_term=sum")
+
+
+def remarks_of_evaluation(samples, *overrides):
+    config = load_config("quickstart", ["reward.name=mine:reward", *overrides])
+    texts = {"prompt_id": "0", "prompt": "", "response": "", "answer": "", "finish_reason": "stop"}
+    group = [
+        StoredSample(set="test", sample=number, tokens=1, status=status, reward=score, parts=parts, **texts)
+        for number, (status, score, parts) in enumerate(samples)
+    ]
+    return [*Summary(config, [group]).remarks()]
+
+
+def test_an_evaluation_says_why_positive_scores_give_a_pass_rate_of_zero():
+    wrong, right = RewardStatus.WRONG, RewardStatus.CORRECT
+    (remark,) = remarks_of_evaluation([(wrong, 0.0, None), (wrong, 0.978, None)])
+    assert "its best score is 0.978, below reward.correct_at=1;" in remark
+    assert not remarks_of_evaluation([(right, 1.0, None), (wrong, 0.978, None)])
+    assert not remarks_of_evaluation([(wrong, 0.0, None), (wrong, 0.0, None)]), "hard problems"
+    only_well_formed = (wrong, 0.2, {"mine:reward": 0.0, "format": 1.0})
+    assert not remarks_of_evaluation([only_well_formed], "reward.name=mine:reward + 0.2 * format")
 
 
 def test_a_function_that_never_has_a_verdict_is_told():
