@@ -7,6 +7,7 @@ import io
 import re
 import sys
 from collections.abc import Callable, Iterator
+from functools import lru_cache
 from itertools import chain
 from typing import Any
 
@@ -62,15 +63,11 @@ def load(text: str, on_comment: OnComment | None = None, older_types: bool = Fal
     """
     if len(text) > MAX_CHARACTERS:
         raise InvalidYAML(f"longer than {MAX_CHARACTERS:,} characters")
-    reader, text = YAML(typ="safe", pure=True), text.translate(_HIDE)
-    reader.Resolver, reader.Composer, reader.Constructor = _Resolver, _Composer, _Constructor
-    reader.composer.warn_double_anchors = False
+    text = text.translate(_HIDE)
     try:
-        if (root := reader.compose(text)) is None:
+        if (root := _composed(text, older_types)) is None:
             return None
-        if older_types:
-            _retype(root)
-        value = _unshared(reader.constructor.construct_document(root))
+        value = _unshared(_reader().constructor.construct_document(root))
         repr(value)  # raises if a number has too many digits to be shown or recorded
     except (RuamelError, ValueError, LookupError, TypeError, OverflowError, AssertionError) as error:
         mark = getattr(error, "problem_mark", None)
@@ -97,6 +94,22 @@ def is_text(text: str) -> bool:
     except UnicodeEncodeError:
         return False
     return True
+
+
+def _reader() -> YAML:
+    reader = YAML(typ="safe", pure=True)
+    reader.Resolver, reader.Composer, reader.Constructor = _Resolver, _Composer, _Constructor
+    reader.composer.warn_double_anchors = False
+    return reader
+
+
+@lru_cache(maxsize=8)  # a resume reads its recorded config five times
+def _composed(text: str, older_types: bool) -> Any:
+    """Return the root node of a text, or None. Callers share it, and must not change it."""
+    root = _reader().compose(text)
+    if root is not None and older_types:
+        _retype(root)
+    return root
 
 
 def _retype(node: Any) -> None:
