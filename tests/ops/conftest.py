@@ -4,6 +4,7 @@ Where there is a GPU, tensors are made there and the kernels are compiled; elsew
 """
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -56,6 +57,28 @@ def without_overflow_conditions(monkeypatch):
     from triton.runtime.interpreter import interpreter_builder as builder
 
     monkeypatch.setattr(builder, "options", replace(builder.options, sanitize_overflow=builder.options.debug))
+
+
+@pytest.fixture(autouse=True)
+def patching_once_per_launch(monkeypatch):
+    """The interpreter would patch all of triton.language at each call within a kernel, which takes half its time."""
+    from triton.runtime import interpreter
+
+    patch_language, patched_modules = interpreter._patch_lang, set()
+
+    def patch_once(function):
+        if id(function.__globals__) in patched_modules:
+            return None  # only a launch uses the result
+        patched_modules.add(id(function.__globals__))
+        scope = patch_language(function)
+
+        def restore():
+            scope.restore()
+            patched_modules.clear()
+
+        return SimpleNamespace(restore=restore)
+
+    monkeypatch.setattr(interpreter, "_patch_lang", patch_once)
 
 
 @pytest.fixture(autouse=True)
