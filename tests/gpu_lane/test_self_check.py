@@ -71,6 +71,8 @@ HEALTHY = [
     "qwen2 1 tensorwise",
     "qwen3 1 attention_backend=varlen share_prompts=auto micro_batch_tokens=4096",
     "on_fp8_grid 1 blockwise",
+    "large_biases 1 share_prompts=auto micro_batch_tokens=4096",
+    "large_biases 1 attention_backend=varlen share_prompts=auto",
     "qwen3_moe 2 ep=2 blockwise",
     "qwen2 2 tp=2 lora recompute=full",
     "qwen3_moe 2 ep=2 expert_lora overlap",
