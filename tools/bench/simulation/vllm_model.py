@@ -23,7 +23,6 @@ def _vllm_config(slots: int) -> Any:
     os.environ.update(HF_HUB_OFFLINE="1", VLLM_NO_USAGE_STATS="1", VLLM_HOST_IP="127.0.0.1", VLLM_LOGGING_LEVEL="ERROR")
     from vllm import EngineArgs
     from vllm.model_executor.models import registry
-    from vllm.v1.core.single_type_kv_cache_manager import register_all_kvcache_specs
 
     model = json.loads((Path(__file__).resolve().parents[3] / "megarl/data/base_model/config.json").read_text())
     with tempfile.TemporaryDirectory() as folder, patch.object(registry, "_run_in_subprocess", lambda call: call()):
@@ -32,7 +31,6 @@ def _vllm_config(slots: int) -> Any:
         plain = {"skip_tokenizer_init": True, "enforce_eager": True, "async_scheduling": False}
         config = EngineArgs(model=folder, enable_prefix_caching=True, **batches, **plain).create_engine_config()
     config.cache_config.block_size = BLOCK
-    register_all_kvcache_specs(config)
     return config
 
 
