@@ -11,7 +11,7 @@ import emulated_gpu
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
-from tiny_models import make_model
+from tiny_models import QWEN_ROPE, make_model, plant_large_biases
 
 import megarl
 
@@ -24,7 +24,7 @@ MODELS = {
     "gpt_oss": ("gpt_oss", {"head_dim": 64}),  # as published, which cuDNN's sinks need
     "many_heads": ("nemotron_moe", {"mamba_num_heads": 32, "mamba_head_dim": 8}),  # FP8 needs shards of 16 rows
     "on_fp8_grid": ("qwen2", {}),  # as a model that was published in FP8
-    "large_biases": ("qwen2", {}),
+    "large_biases": ("qwen2", QWEN_ROPE),
     "all_experts": ("gpt_oss", {"head_dim": 64, "num_experts_per_tok": 4}),  # padded batches replay no routes
 }
 
@@ -100,15 +100,5 @@ def _make_bf16_model(folder):
     if folder.name == "on_fp8_grid":  # for the blockwise recipe, whose scales are powers of two
         tensors |= {name: (256 * x).to(torch.float8_e4m3fn).float() / 256 for name, x in tensors.items() if x.dim() > 1}
     if folder.name == "large_biases":
-        _plant_large_biases(tensors, json.loads((folder / "config.json").read_text()))
+        plant_large_biases(tensors, seed=3)
     save_file(tensors, file, metadata={"format": "pt"})
-
-
-def _plant_large_biases(tensors, config):
-    """Give layer 0 attention scores in the thousands, by biases in the dimensions that RoPE turns the least."""
-    head_size = len(tensors["model.layers.0.self_attn.q_proj.bias"]) // config["num_attention_heads"]
-    generator = torch.Generator().manual_seed(0)
-    for projection, largest in (("q_proj", 80), ("k_proj", 130)):
-        halves = tensors[f"model.layers.0.self_attn.{projection}.bias"].view(-1, 2, head_size // 2)
-        slowest = halves[..., -2:]
-        slowest.copy_((largest * (2 * torch.rand(slowest.shape, generator=generator) - 1)).bfloat16())

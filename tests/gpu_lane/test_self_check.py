@@ -71,8 +71,6 @@ HEALTHY = [
     "qwen2 1 tensorwise",
     "qwen3 1 attention_backend=varlen share_prompts=auto micro_batch_tokens=4096",
     "on_fp8_grid 1 blockwise",
-    "large_biases 1 share_prompts=auto micro_batch_tokens=4096",
-    "large_biases 1 attention_backend=varlen share_prompts=auto",
     "qwen3_moe 2 ep=2 blockwise",
     "qwen2 2 tp=2 lora recompute=full",
     "qwen3_moe 2 ep=2 expert_lora overlap",
@@ -116,4 +114,14 @@ def test_a_healthy_learner_passes_and_is_left_as_it_was(lane, case):
     assert re.search(PASSES, said) and not re.search("alarm|fails", said), said
     assert len(result["passed"]) > 2 * len(result["inconclusive"]), result
     assert result["closest"].keys() - {"embedding"} == {"layers", "sums"}, result
+    assert all(size < limit / 2 for size, limit, _ in result["closest"].values()), result
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("settings", ["micro_batch_tokens=4096", "attention_backend=varlen"])
+def test_a_layer_that_amplifies_rounding_stops_no_run(lane, settings):
+    answer = lane(f"large_biases 1 {settings} share_prompts=auto self_check")
+    assert "failure" not in answer, answer["failure"]
+    said, (result,) = answer["errors"]["said"], answer["errors"]["results"]
+    assert re.search(PASSES, said) and not re.search("alarm|fails", said), said
     assert all(size < limit / 2 for size, limit, _ in result["closest"].values()), result

@@ -5,6 +5,8 @@ import math
 import pytest
 import torch
 import torch.nn.functional as F
+from safetensors.torch import load_file, save_file
+from tiny_models import QWEN_ROPE, make_model, plant_large_biases
 
 from megarl.config import load_config
 from megarl.learner.checks.gradient_check import Ratio, _shows_gross_error, check_gradient
@@ -28,7 +30,12 @@ from megarl.run.models import with_models
     ],
 )
 def test_only_one_gross_ratio_at_several_step_sizes_is_an_error(ratios, is_gross):
-    assert _shows_gross_error([Ratio(*ratio) for ratio in ratios]) == is_gross
+    assert _shows_gross_error([Ratio(*ratio) for ratio in ratios], 0.0) == is_gross
+
+
+@pytest.mark.parametrize(("ratio", "is_gross"), [(0.4, False), (0.2, True), (-1.0, True), (2.0, True)])
+def test_rounding_errors_as_large_as_the_gradient_excuse_only_half_of_a_ratio(ratio, is_gross):
+    assert _shows_gross_error([Ratio(ratio, 0.01)] * 2, 1.0) == is_gross
 
 
 def checked(mesh, *overrides):
@@ -83,6 +90,16 @@ def test_a_gradient_that_is_rightly_zero_is_no_fault(mesh):
         layer.self_attention.linear_proj.weight.data.zero_()
     result = check()
     assert not result.wrong and not result.unconfirmed and "attention inputs" not in result.passed
+
+
+@pytest.mark.slow
+def test_a_gradient_that_large_biases_fill_with_rounding_errors_is_no_fault(mesh, tmp_path):
+    file = make_model(tmp_path / "model", "qwen2", **QWEN_ROPE) / "model.safetensors"
+    tensors = {name: x / (2 if ".layers." in name and x.dim() > 1 else 1) for name, x in load_file(file).items()}
+    plant_large_biases(tensors, seed=3)
+    save_file(tensors, file, metadata={"format": "pt"})
+    result = checked(mesh, f"model.path={file.parent}", "model.precision=bf16")[1]()
+    assert not result.wrong and result.inconclusive["attention inputs"] < 0.63
 
 
 def test_layers_are_not_compared_where_the_reference_has_no_room(mesh, monkeypatch):

@@ -92,3 +92,15 @@ def _save(folder: Path, model_type: str, seed: int, keys: dict[str, object]) -> 
             _keep_ngram_scores_from_zero(model.model)
     model.save_pretrained(folder)
     arithmetic.tokenizer().save_pretrained(folder)
+
+
+QWEN_ROPE = {"rope_parameters": {"rope_type": "default", "rope_theta": 1e6}}
+
+
+def plant_large_biases(tensors, seed):
+    """Give a tiny Qwen2's layer 0 attention scores in the thousands, by biases where RoPE turns the least."""
+    generator = torch.Generator().manual_seed(seed)
+    for projection, largest in (("q_proj", 80), ("k_proj", 130)):
+        halves_of_heads = tensors[f"model.layers.0.self_attn.{projection}.bias"].view(-1, 2, 16)
+        slowest = halves_of_heads[..., -2:]
+        slowest.copy_((largest * (2 * torch.rand(slowest.shape, generator=generator) - 1)).bfloat16())

@@ -53,9 +53,13 @@ class Ratio(NamedTuple):
     def agrees(self) -> bool:
         return abs(self.value - 1) <= _AGREES and self.uncertainty <= _AGREES
 
-    @property
-    def is_gross(self) -> bool:
-        return not (self.value + self.uncertainty >= 1 / _GROSS and self.value - self.uncertainty <= _GROSS)
+    def is_gross(self, rounding: float) -> bool:
+        """`rounding` is the gradient's relative error that rounding may cause.
+
+        The step follows that error too, which adds its square to the predicted change and nothing to the measured one.
+        """
+        lowest = 1 / (_GROSS * (1 + rounding**2))
+        return not (self.value + self.uncertainty >= lowest and self.value - self.uncertainty <= _GROSS)
 
     def contradicts(self, other: Ratio) -> bool:
         """A wrong gradient has one ratio at all step sizes. A loss that isn't linear over the steps has not."""
@@ -97,10 +101,11 @@ def check_gradient(learner: Learner, texts: Sequence[Sequence[int]]) -> Gradient
         _confirm(check, "missing", iter(missing))
         _confirm(check, "reductions", (known_sum_errors(learner) for _ in texts))
         _confirm(check, "embedding", (embedding_errors(learner) for _ in texts))
-        _confirm(check, "layers", (_layer_errors(learner, text) for text in texts))
+        of_layers = _confirm(check, "layers", (_layer_errors(learner, text) for text in texts))
         _confirm(check, "sums", (joint_gradient_errors(learner, _of_replica(learner, text)) for text in texts))
+    rounding = max((error.limit for error in of_layers.values() if error.passes), default=0.0)
     for name, of_texts in ratios.items():
-        gross = [tried for tried in of_texts if _shows_gross_error(tried)]
+        gross = [tried for tried in of_texts if _shows_gross_error(tried, rounding)]
         last = of_texts[-1]
         if last and last[-1].agrees and not gross:
             check.passed[name] = last[-1].value
@@ -114,8 +119,8 @@ def check_gradient(learner: Learner, texts: Sequence[Sequence[int]]) -> Gradient
     return check
 
 
-def _confirm(check: GradientCheck, kind: str, of_texts: Iterator[dict[str, Error]]) -> None:
-    """Record a kind of comparison. Those of the second text are made only if one of the first text fails."""
+def _confirm(check: GradientCheck, kind: str, of_texts: Iterator[dict[str, Error]]) -> dict[str, Error]:
+    """Record a kind of comparison, and return the first text's. The second text's are made only if one fails."""
     errors = next(of_texts)
     if errors:
         check.closest[kind] = max(errors.values(), key=lambda error: error.size / (error.limit or 1e-9))
@@ -123,11 +128,12 @@ def _confirm(check: GradientCheck, kind: str, of_texts: Iterator[dict[str, Error
     second = next(of_texts) if failed else {}
     for name, error in failed.items():
         (check.wrong if name in second and not second[name].passes else check.unconfirmed).append(error.finding)
+    return errors
 
 
-def _shows_gross_error(ratios: list[Ratio]) -> bool:
+def _shows_gross_error(ratios: list[Ratio], rounding: float) -> bool:
     is_consistent = not any(first.contradicts(second) for first, second in combinations(ratios, 2))
-    return is_consistent and sum(ratio.is_gross for ratio in ratios) >= 2
+    return is_consistent and sum(ratio.is_gross(rounding) for ratio in ratios) >= 2
 
 
 @contextmanager
