@@ -208,6 +208,14 @@ class RolloutConfig(Section):
         return (self.top_p < 1 or self.top_k > 0) and not self.sampling_mask
 
     @property
+    def sync_seconds(self) -> float:
+        """How long a rank waits for a worker in a weight sync.
+
+        The rank must give up on a silent worker before the supervisor gives up on the engines that the wait delays.
+        """
+        return self.stall_seconds / 2
+
+    @property
     def gpus_per_node(self) -> int:
         """The GPUs that an engine uses on each of its nodes."""
         return self.tensor_parallel_size // self.nodes_per_engine

@@ -1,6 +1,7 @@
 """Check that all ranks belong to one run. Each node has its own packages, config, model and code; if they
 differed, the run would go on with a wrong result."""
 
+import math
 import os
 import platform
 import socket
@@ -36,6 +37,8 @@ def join_run(given: Config, resolved: Config | None) -> tuple[Config, Mesh, Chec
     check_precision(given.model.precision)
     if given.rollout.placement == "ray":
         reach_ray_engines()
+    # The weight sync's communicator can't be aborted while it connects. torch reads this limit once; it is 30 minutes.
+    os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(math.ceil(given.rollout.sync_seconds)))
     mesh = Mesh(given.learner, Path(given.run.dir))
     check_ranks(given, mesh)
     config = _with_own_folders(mesh.broadcast(resolved), given)

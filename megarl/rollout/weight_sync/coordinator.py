@@ -106,14 +106,6 @@ class _Setup:
         """Return the shards that this sync transfers: all, or with `only_adapters` only the adapters' matrices."""
         return {name: box for name, box in shards.items() if is_factor(name) or not self.only_adapters}
 
-    @property
-    def timeout_seconds(self) -> float:
-        """How long a rank waits for a worker: half of `rollout.stall_seconds`.
-
-        The rank must give up on a silent worker before the supervisor gives up on the engines that the wait delays.
-        """
-        return self.config.stall_seconds / 2
-
 
 class WeightSync:
     """Sends a rank's weights to the engines. Every rank has one instance, which keeps the plan and the connections for
@@ -180,11 +172,11 @@ class WeightSync:
         problem = None
         checksums: list[Checksum] = []
         try:
-            self._sender.send(source, setup.timeout_seconds, clock, update.progress if update else lambda: None)
+            self._sender.send(source, setup.config.sync_seconds, clock, update.progress if update else lambda: None)
             with clock.during("verify"):
                 checksums = self._sender.checksums(source)
             with clock.during("wire"):
-                self._sender.drain(setup.timeout_seconds)
+                self._sender.drain(setup.config.sync_seconds)
         except WeightTransferError as error:
             problem = error.prefixed()
             self.close()  # otherwise this rank's workers would wait for the remaining rounds
@@ -278,7 +270,7 @@ class WeightSync:
         if group_size == topology.rank_count:
             return None
         use_nccl = all(place.gpu for place in topology.endpoint_places)
-        rendezvous, self._store = Rendezvous.serve(update.host, group_size, use_nccl, setup.timeout_seconds)
+        rendezvous, self._store = Rendezvous.serve(update.host, group_size, use_nccl, setup.config.sync_seconds)
         return rendezvous
 
     def _open_inbox(
