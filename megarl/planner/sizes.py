@@ -156,7 +156,7 @@ def largest_share(config: Config, of: Budget) -> float:
     """Return the share of a GPU that the learner leaves to each engine, in hundredths."""
     idle = replace(of, engine=0.0, nccl=NCCL_MARGIN * of.nccl)
     if config.rollout.placement != "colocated":
-        room = of.total - SPARE_GIB - idle.engine_nccl - idle.inbox
+        room = of.total - SPARE_GIB - of.engine_nccl - of.sync_nccl - of.inbox - of.staging
     elif config.engines_sleep:
         room = (of.total - SPARE_GIB - of_rollout(config, idle)) / of.engines
     else:

@@ -14,6 +14,7 @@ from megarl.config import load_config
 from megarl.loop.preflight.memory import check_state_blocks
 from megarl.planner.ledger import ledger
 from megarl.planner.search import refusal_of
+from megarl.planner.sizes import largest_share
 from megarl.resharding.layouts import engine_shards
 from megarl.types import UserError
 
@@ -27,6 +28,14 @@ def test_the_communicators_of_a_tensor_parallel_engine_count_in_every_phase(name
     config, _, of = shipped(name)
     without = ledger(config, replace(of, engine_nccl=0))
     assert ledger(config, of) == pytest.approx({phase: rest + gib for phase, rest in without.items()})
+
+
+def test_an_engine_on_gpus_of_its_own_leaves_room_for_the_weight_syncs_communicator():
+    config, _, of = shipped("qwen3_30b_a3b_async")
+    assert of.sync_nccl == pytest.approx(1 + 3.06 + 1), "itself, the 7 peers of its node, and those elsewhere"
+    outside = of.engine_nccl + of.sync_nccl + of.inbox + of.staging
+    assert largest_share(config, of) * of.total + outside < of.total - 2
+    assert shipped("qwen3_30b_a3b")[2].sync_nccl == 0
 
 
 @pytest.mark.parametrize(

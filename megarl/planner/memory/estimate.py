@@ -10,7 +10,7 @@ from megarl.planner.engines import moe_workspace_gib, state_blocks_gib
 from megarl.planner.kv_cache import held_per_sequence
 from megarl.planner.memory.engine import engine_weights_gib
 from megarl.planner.memory.learner import LearnerState, workspace_gib
-from megarl.planner.memory.nccl import engine_nccl_gib, learner_nccl_gib
+from megarl.planner.memory.nccl import engine_nccl_gib, learner_nccl_gib, sync_nccl_gib
 from megarl.planner.memory.record import Budget
 from megarl.planner.memory.weight_sync import inbox_gib, staging_gib
 from megarl.planner.parameters import value_bytes
@@ -71,6 +71,7 @@ def _same_for_all_stages(
         inbox=inbox_gib(config, arch),
         staging=staging_gib(config, arch),
         engine_nccl=engine_nccl_gib(config, arch),
+        sync_nccl=sync_nccl_gib(config, ranks),
         moe_workspace=moe_workspace_gib(config, arch, total, value_bytes(config)),
         state_blocks=state_blocks_gib(config, arch, value_bytes(config)),
     )

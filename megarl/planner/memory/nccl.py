@@ -21,6 +21,14 @@ def engine_nccl_gib(config: Config, arch: Architecture) -> float:
     return COMMUNICATOR_GIB * engine_communicators(config, arch)
 
 
+def sync_nccl_gib(config: Config, ranks: int) -> float:
+    """Return the buffers with which a worker on a GPU of its own joins the weight sync's all-to-all."""
+    if config.rollout.placement == "colocated":
+        return 0.0
+    workers = config.rollout.engines * config.rollout.tensor_parallel_size
+    return COMMUNICATOR_GIB + _all_to_all_gib(ranks + workers)
+
+
 def communicators(config: Config, arch: Architecture, ranks: int) -> int:
     """Count the NCCL groups of more than one rank that a rank uses in a step; each has buffers of its own."""
     learner = config.learner

@@ -25,6 +25,7 @@ class Budget:
     inbox: float = 0.0  # the two buffers through which a rank hands weights to the workers on its GPU
     staging: float = 0.0  # what else a weight sync takes while it runs
     engine_nccl: float = 0.0  # buffers of an engine's communicators: outside of its share, and kept while it sleeps
+    sync_nccl: float = 0.0  # those of the weight sync, in an engine on GPUs of its own: also outside of its share
     moe_workspace: float = 0.0  # of an engine: part of its share, and awake whenever its weights are
     state_blocks: float = 0.0  # the KV cache without which vLLM captures no graphs of a model with recurrent layers
 
