@@ -265,7 +265,9 @@ class Workers:
 
     def _not_started(self, node: Node, error: UserError | WorkerDied) -> None:
         self._failed_starts[node] += 1
-        name, final = self._load.name, isinstance(error, UserError) or error.would_recur
+        name = self._load.name
+        has_loaded = self.loaded is not None  # then the code is sound, and the machine has had a fault
+        final = isinstance(error, UserError) or (error.would_recur and not has_loaded)
         if not final and self._failed_starts[node] < STARTS:
             return
         self._failed_starts[node] = 0
@@ -282,7 +284,7 @@ class Workers:
                 )
         elif isinstance(error, UserError):
             self._fail(error)
-        elif ":" in name:
+        elif ":" in name and not has_loaded:
             module = name.partition(":")[0]
             self._fail(UserError(f"reward.name={name}: module {module} can't be imported (the worker {error})"))
         else:

@@ -27,7 +27,7 @@ from megarl.workers.ipc import Stream
 if TYPE_CHECKING:
     from megarl.workers.process import WorkerHandle
 
-START_SECONDS = 120.0  # for a worker to import the user's code
+START_SECONDS = 600.0  # for a worker to import the user's code, which may load a model from a slow file server
 MAX_ERROR = 400  # characters
 
 

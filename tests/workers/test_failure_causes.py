@@ -21,7 +21,7 @@ from megarl.rollout.weight_sync.transfer import CudaIpcError, WeightTransferErro
 from megarl.runtime.distributed.rank import is_loss_of_a_rank
 from megarl.types import UserError
 from megarl.workers import process, user_code
-from megarl.workers.failures import WorkerDied
+from megarl.workers.failures import FailureCause, WorkerDied
 
 ROOT = Path(megarl.__file__).parent
 MISLEADING = "ValueError: not ready within, stuck, CUDA IPC failed, Broken pipe, was killed by SIGPROF"
@@ -171,3 +171,25 @@ def test_a_worker_is_started_again_unless_its_start_timed_out(reworded, module, 
     with pytest.raises(UserError), RewardPool(reward="mine:grade", workers=1) as pool:
         pool.grade([("1", "1", False)])
     assert start.call_count == starts
+
+
+@pytest.mark.processes
+def test_a_late_start_of_code_that_has_loaded_before_is_repeated_and_is_no_error_of_the_user(module, monkeypatch):
+    module.write_text("def grade(response, answer):\n    return True")
+    load_code, late_starts = user_code.load_code, []
+
+    async def load_or_time_out(worker, *arguments):
+        if late_starts:
+            worker.kill()
+            raise late_starts.pop()
+        return await load_code(worker, *arguments)
+
+    monkeypatch.setattr("megarl.rewards.process.load_code", load_or_time_out)
+    late = WorkerDied("was not ready", FailureCause.START_TIMEOUT)
+    with RewardPool(reward="mine:grade", workers=1, recycle_after=1) as pool:
+        assert pool.grade([("1", "1", False)])[0].status == "correct"
+        late_starts += [late] * (STARTS - 1)
+        assert pool.grade([("2", "1", False)])[0].status == "correct" and not late_starts
+        late_starts += [late] * STARTS
+        with pytest.raises(RuntimeError, match="workers in a row were lost at their start"):
+            pool.grade([("3", "1", False)])
