@@ -1,6 +1,6 @@
 """Where ranks listen, and that a restart doesn't read the keys of the attempt before."""
 
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from datetime import timedelta
 
 import psutil
@@ -40,6 +40,17 @@ def test_every_attempt_gets_keys_of_its_own_wherever_the_one_before_died():
         assert not first.check(["address"])
         first.set("address", str(attempt))
         assert [other.get("address") for other in others] == [str(attempt).encode()] * 2
+
+
+def test_other_ranks_wait_beyond_the_timeout_of_collectives_while_rank_0_checks_the_data():
+    store = dist.HashStore()
+    store.set_timeout(timedelta(seconds=0.05))
+    with ThreadPoolExecutor(1) as ranks:
+        waiting = ranks.submit(fresh_keys, store, 1, 2)
+        assert not wait([waiting], timeout=0.5).done
+        store.set_timeout(timedelta(seconds=60))
+        fresh_keys(store, 0, 2).set("address", "here")
+        assert waiting.result().get("address") == b"here"
 
 
 def test_rank_0_says_how_many_ranks_it_has_waited_for_in_vain():

@@ -23,6 +23,7 @@ from megarl.types import UserError
 
 LOOPBACK = "127.0.0.1"  # this machine may be unable to resolve its own name
 POLL_SECONDS = 0.02
+DATA_CHECK_TIME = timedelta(days=1)  # rank 0 reads and checks all data before it answers the other ranks
 # Without an answer for so long, a node is lost. TCP doubles its wait before each retransmission, so a connection may
 # need 60 s to recover from an outage of 30.
 LOST_SECONDS = 65.0
@@ -134,8 +135,9 @@ def fresh_keys(store: dist.Store, rank: int, size: int) -> dist.Store:
     be the prefix, as it may differ between nodes. So each rank draws a new ticket, which rank 0 answers with a prefix.
     """
     if rank:
-        ticket = store.add("megarl/tickets", 1)
-        fresh = dist.PrefixStore(store.get(f"megarl/ticket/{ticket}").decode(), store)
+        ticket = f"megarl/ticket/{store.add('megarl/tickets', 1)}"
+        store.wait([ticket], DATA_CHECK_TIME)
+        fresh = dist.PrefixStore(store.get(ticket).decode(), store)
         fresh.add("joined", 1)
         return fresh
     prefix, answered = uuid.uuid4().hex, 0
