@@ -132,7 +132,7 @@ class EngineGuard:
         # 1. A suspect is right if the routers' near-ties explain its mismatch.
         agreeing = self._rescore_with_other_ties(suspicion, learner, rollout, limit)
         for engine, remaining_mismatch in agreeing.items():
-            self._explained_by_ties[engine] = mismatches[engine].mean - remaining_mismatch.mean
+            self._explained_by_ties[engine] = mismatches[engine].judged - remaining_mismatch.judged
         if agreeing:
             example = next(iter(agreeing))
             finding += (
@@ -219,7 +219,7 @@ class EngineGuard:
 
     def _accumulated_mismatch(self, engine: int, mismatch: Mismatch) -> float:
         """Return mean mismatch times prompts, summed over this check and the tolerated ones directly before it."""
-        return self._tolerated.get(engine, 0) + mismatch.mean * mismatch.prompts
+        return self._tolerated.get(engine, 0) + mismatch.judged * mismatch.prompts
 
     def _rescore_with_other_ties(
         self, suspicion: SuspectedMismatch, learner: Learner, rollout: Rollout | None, limit: float
@@ -244,8 +244,8 @@ class EngineGuard:
             for engine in unexplained:
                 if engine not in rerouted:
                     continue
-                excess = max(mismatches[engine].mean, baseline[engine].mean) - limit
-                if baseline[engine].mean - rerouted[engine].mean >= excess:
+                excess = max(mismatches[engine].judged, baseline[engine].judged) - limit
+                if baseline[engine].judged - rerouted[engine].judged >= excess:
                     agreeing[engine] = rerouted[engine]
             unexplained = [engine for engine in unexplained if engine not in agreeing]
             if not unexplained:

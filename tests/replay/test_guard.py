@@ -8,9 +8,9 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from megarl.config import parse_config
+from megarl.config import load_config, parse_config
 from megarl.learner.checks.agreement import Probe
-from megarl.learner.checks.mismatch_limits import Mismatch, MismatchError, mismatch_limit
+from megarl.learner.checks.mismatch_limits import Mismatch, MismatchError, entropy_factor, mismatch_limit
 from megarl.learner.learner import Learner
 from megarl.loop.guard import EngineGuard, SuspectedMismatch
 from megarl.models.family import read_hf_config
@@ -62,6 +62,18 @@ def test_samples_that_differ_although_larger_probes_agree_pass_only_as_far_as_ch
             checked.step(lambda: {0: FINE, 1: mismatch})
     assert checked.source.restart.call_count == stops
     assert all(call.args[0] == {1} for call in checked.source.discard.call_args_list)
+
+
+@pytest.mark.parametrize(("surprisal", "is_wrong"), [(0.6, True), (2.9, False), (math.nan, True)])
+def test_fp8s_limit_rises_with_the_entropy(surprisal, is_wrong):
+    config = load_config("qwen3_4b", ["rollout.quantization=fp8_per_block", "recipe.mismatch=token_tis"])
+    mismatch = Mismatch(0.25, 512, 16, limit_factor=entropy_factor(config, surprisal))
+    checked = Checked(lambda: {0: mismatch})
+    with pytest.raises(SuspectedMismatch) if is_wrong else nullcontext():
+        checked.guard.judge({0: mismatch}, mismatch_limit(config))
+    assert entropy_factor(config, 100.0) == 2
+    assert entropy_factor(config.with_settings(rollout={"max_logprob_difference": 0.2}), 2.9) == 1
+    assert entropy_factor(load_config("qwen3_4b"), 2.9) == 1
 
 
 def test_an_engine_that_a_restart_has_cured_may_be_restarted_again():

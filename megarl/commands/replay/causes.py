@@ -4,12 +4,13 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass, field
+from statistics import fmean
 
 import numpy as np
 
 from megarl.commands.replay.results import Gradient, Replayed, Traced
 from megarl.config import Config
-from megarl.learner.checks.mismatch_limits import Mismatch, mismatch_limit
+from megarl.learner.checks.mismatch_limits import Mismatch, entropy_factor, mismatch_limit
 from megarl.loop.guard import ENOUGH_PROMPTS, diff_command
 from megarl.monitoring.alarm_rules import GRAD_NORM
 from megarl.rollout.weight_sync.transfer import listed
@@ -62,6 +63,8 @@ def _mismatches(config: Config, result: Replayed, texts: Texts) -> Iterator[Caus
     """The samples, or else the probe, which they would dilute."""
     for is_probe, limit in ((False, mismatch_limit(config, config.rollout)), (True, mismatch_limit(config))):
         samples = [one for one in result.samples if one.is_probe == is_probe]
+        logprobs = [value for one in samples for value in one.logprobs[one.own]]
+        limit *= entropy_factor(config, -fmean(logprobs or [0.0]))
         if found := [*_of_engines(config, result, samples, limit, texts)]:
             yield from found
             return

@@ -125,7 +125,7 @@ class Probe:
             if samples_are_truncated:
                 is_worse = not math.isfinite(mismatch.mean)
             else:
-                is_worse = engine not in probe_mismatches or mismatch.exceeds(probe_mismatches[engine].mean)
+                is_worse = engine not in probe_mismatches or mismatch.exceeds(probe_mismatches[engine].judged)
             if is_worse:
                 worst[engine] = mismatch
         of_samples, of_probe = self._sample_differences.draws_of_engines(), self._probe_differences.draws_of_engines()

@@ -15,6 +15,7 @@ from megarl.batches.samples import SelectedSamples
 from megarl.learner.checks.mismatch_limits import (
     Mismatch,
     MismatchError,
+    entropy_factor,
 )
 from megarl.learner.checks.probe_samples import is_comparable
 from megarl.learner.checks.sampler_check import Draws, surprisal_cap
@@ -29,6 +30,7 @@ class _SampleDifference(NamedTuple):
     prompt_id: int  # id() of the Prompt
     total: float  # the sum of |log-prob difference| over the sampled tokens
     tokens: int
+    surprisal: float  # the sum of the engine's -log p
 
 
 class Differences:
@@ -40,6 +42,7 @@ class Differences:
     def __init__(self, learner: Learner, drawn_ids: Set[int] = frozenset()) -> None:
         """Start with no recorded log-prob differences. `drawn_ids`: id() of the samples to check the sampler on."""
         self._mesh, self._drawn_ids = learner.mesh, drawn_ids
+        self._config = learner.config
         self.cap = surprisal_cap(learner.arch.vocab_size)
         self._draws: dict[int, tuple[int, Draws]] = {}  # by id() of the Sample: its engine, and its tokens' sums
         self._by_sample: dict[int, _SampleDifference] = {}  # by id() of the Sample
@@ -62,23 +65,24 @@ class Differences:
         """
         assert batch.rollout_logprobs is not None
         is_sampled = batch.mask > 0
-        rows = torch.zeros(count, 3, dtype=torch.float64)  # per sample: summed difference, tokens, non-finite tokens
+        rows = torch.zeros(count, 4, dtype=torch.float64)  # per sample: difference, tokens, non-finite tokens, -log p
         if self._mesh.reports:
             differences = (logprobs.double() - batch.rollout_logprobs).abs()
-            columns = (differences, is_sampled.double(), (~logprobs.isfinite()).double())
+            surprisals = -batch.rollout_logprobs.double()
+            columns = (differences, is_sampled.double(), (~logprobs.isfinite()).double(), surprisals)
             sums = [batch.of_sequences(torch.where(is_sampled, column, 0.0)) for column in columns]
             rows[numbers] = torch.stack(sums, dim=1)
         self._mesh.sum(rows)
         self._has_diverged |= bool(rows[:, 2].any())
         if not kept:
             return
-        for number, (total, tokens, _) in enumerate(rows.tolist()):
+        for number, (total, tokens, _, surprisal) in enumerate(rows.tolist()):
             if not tokens:
                 continue
             sample = kept.sample(number)
             if is_comparable(sample, version):
                 prompt_id = id(kept.prompt(number))
-                self._by_sample[id(sample)] = _SampleDifference(sample.engine, prompt_id, total, int(tokens))
+                self._by_sample[id(sample)] = _SampleDifference(sample.engine, prompt_id, total, int(tokens), surprisal)
 
     def add_draws(
         self, kept: SelectedSamples | None, count: int, numbers: Tensor, batch: Batch, entropy: Tensor
@@ -127,5 +131,6 @@ class Differences:
             tokens = sum(sample.tokens for sample in samples)
             mean = math.fsum(sample.total for sample in samples) / tokens  # the order depends on addresses
             prompts = len({sample.prompt_id for sample in samples})
-            mismatches[engine] = Mismatch(math.inf if math.isnan(mean) else mean, tokens, prompts)
+            factor = entropy_factor(self._config, math.fsum(sample.surprisal for sample in samples) / tokens)
+            mismatches[engine] = Mismatch(math.inf if math.isnan(mean) else mean, tokens, prompts, limit_factor=factor)
         return self._mesh.broadcast(mismatches)

@@ -27,10 +27,16 @@ class Mismatch(NamedTuple):
     prompts: int  # how many distinct prompts those tokens answer
     draws: Draws = Draws()  # the tokens on which the engine's sampler may be judged
     cap: float = 1.0  # of their -log p
+    limit_factor: float = 1.0  # see `entropy_factor`
+
+    @property
+    def judged(self) -> float:
+        """The mean as it is compared with a limit."""
+        return self.mean / self.limit_factor
 
     def exceeds(self, limit: float) -> bool:
         """Return whether the mean log-prob difference is above `limit`, or is NaN or Inf."""
-        return not (math.isfinite(self.mean) and self.mean <= limit)
+        return not (math.isfinite(self.mean) and self.judged <= limit)
 
     def __str__(self) -> str:
         """Describe the mismatch in words that complete the sentence "The engine's log-probs ..."."""
@@ -66,13 +72,25 @@ def mismatch_limit(config: Config, sampling: RolloutConfig | EvalConfig | None =
     The limit is rollout.max_logprob_difference, or else a default for the precision and the temperature. It is
     infinite if `sampling`, the config section by which the responses were sampled, passes `is_truncated`.
     """
-    # Both sides round to NVFP4, but a small difference of two keys can round to a large one.
-    precision = (
-        "fp8" if config.rollout.fp8_setting or config.rollout.kv_cache_dtype == "nvfp4" else config.model.precision
-    )
     temperature = min(used_temperature(config.rollout.temperature), 1)
-    limit = config.rollout.max_logprob_difference or _limit_at_temperature(LIMITS[precision], temperature)
+    limit = config.rollout.max_logprob_difference or _limit_at_temperature(LIMITS[_precision(config)], temperature)
     return math.inf if sampling and is_truncated(sampling) else limit
+
+
+def entropy_factor(config: Config, surprisal: float) -> float:
+    """Return by how much FP8's default limit rises, from 1 to 2, on tokens whose mean -log p is `surprisal`.
+
+    Rounding changes a nearly certain token's log-prob little: the mismatch grows as the root of the entropy.
+    """
+    if _precision(config) != "fp8" or config.rollout.max_logprob_difference or not surprisal > 1:
+        return 1.0
+    return min(math.sqrt(surprisal), 2.0)
+
+
+def _precision(config: Config) -> str:
+    """Both sides round to NVFP4, but a small difference of two keys can round to a large one."""
+    is_coarse = config.rollout.fp8_setting or config.rollout.kv_cache_dtype == "nvfp4"
+    return "fp8" if is_coarse else config.model.precision
 
 
 def _limit_at_temperature(limit: float, temperature: float) -> float:
