@@ -9,7 +9,7 @@ from safetensors.torch import load_file, save_file
 from tiny_models import QWEN_ROPE, make_model, plant_large_biases
 
 from megarl.config import load_config
-from megarl.learner.checks.gradient_check import Ratio, _shows_gross_error, check_gradient
+from megarl.learner.checks.gradient_check import _AMPLIFIED, Ratio, _shows_gross_error, check_gradient
 from megarl.learner.checks.parameter_groups import ParameterGroup
 from megarl.learner.learner import Learner
 from megarl.loop.self_check import trial_texts
@@ -36,6 +36,10 @@ def test_only_one_gross_ratio_at_several_step_sizes_is_an_error(ratios, is_gross
 @pytest.mark.parametrize(("ratio", "is_gross"), [(0.4, False), (0.2, True), (-1.0, True), (2.0, True)])
 def test_rounding_errors_as_large_as_the_gradient_excuse_only_half_of_a_ratio(ratio, is_gross):
     assert _shows_gross_error([Ratio(ratio, 0.01)] * 2, 1.0) == is_gross
+
+
+def test_a_doubled_gradient_is_an_error_beside_the_rounding_of_a_trained_model_in_fp8():
+    assert _shows_gross_error([Ratio(0.5, 0.03)] * 2, _AMPLIFIED * 0.11)
 
 
 def checked(mesh, *overrides):

@@ -40,6 +40,7 @@ _LARGEST_STEP = 0.1  # relative to a group's weights: beyond it, a group with li
 _SMALLEST_STEP = 1e-6  # likewise: below it, even stochastic rounding may lose the step along an enormous gradient
 _AGREES = 0.25  # the most by which a ratio that passes differs from 1, and its largest uncertainty
 _GROSS = 1.6  # a ratio above this, or below its inverse, is a gross error
+_AMPLIFIED = 3  # the whole gradient's rounding error may be so many times the largest in a layer that passes
 _NO_EFFECT = 1e-4  # nats by which log-probs may change with weights whose gradient is rightly zero
 
 
@@ -103,7 +104,7 @@ def check_gradient(learner: Learner, texts: Sequence[Sequence[int]]) -> Gradient
         _confirm(check, "embedding", (embedding_errors(learner) for _ in texts))
         of_layers = _confirm(check, "layers", (_layer_errors(learner, text) for text in texts))
         _confirm(check, "sums", (joint_gradient_errors(learner, _of_replica(learner, text)) for text in texts))
-    rounding = max((error.limit for error in of_layers.values() if error.passes), default=0.0)
+    rounding = _AMPLIFIED * max((error.size for error in of_layers.values() if error.passes), default=0.0)
     for name, of_texts in ratios.items():
         gross = [tried for tried in of_texts if _shows_gross_error(tried, rounding)]
         last = of_texts[-1]
