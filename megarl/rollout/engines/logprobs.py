@@ -45,6 +45,10 @@ class TokenLogprobs:
             if self._rows == BUFFERED:
                 self._find_masks()
 
+    def add_sampled(self, logprobs: list[float]) -> None:
+        """Take the sampled tokens' log-probs, which is all that is needed without `columns`."""
+        self._logprobs += logprobs
+
     def arrays(self, tokens: int | None = None) -> dict[str, Any]:
         """Return fields of a Response of so many tokens. Drafts that were accepted after a stop string aren't kept."""
         masks = {}

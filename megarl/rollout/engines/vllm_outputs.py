@@ -39,17 +39,32 @@ class StepOutputs:
 
     def _take(self, outputs: list[Any], *arguments: Any, packed_logprobs: Any = None, **options: Any) -> Any:
         to_process = []
+        sampled, starts = _sampled_logprobs(packed_logprobs)
         for index, output in enumerate(outputs):
             generated = self._requests.get(output.request_id)
             if generated is None:  # aborted while this step was in flight
                 continue
             if generated.is_processed_by_token or not generated.token_ids or output.finish_reason is not None:
                 to_process.append(output)
-            if output.new_token_ids:
-                generated.token_ids += output.new_token_ids
+            if not output.new_token_ids:
+                continue
+            generated.token_ids += output.new_token_ids
+            if starts and not generated.logprobs.columns:
+                generated.logprobs.add_sampled(sampled[starts[index] : starts[index] + len(output.new_token_ids)])
+            else:
                 logprobs = _take_logprobs(output, index, packed_logprobs)
                 generated.logprobs.add(logprobs.logprob_token_ids, logprobs.logprobs)
         return self._process(to_process, *arguments, **options)
+
+
+def _sampled_logprobs(packed_logprobs: Any) -> tuple[list[float], list[int]]:
+    """Return the log-probs of a step's sampled tokens, and where each output's begin; nothing if they aren't packed.
+
+    As lists, since slicing arrays for each output is several times as slow.
+    """
+    if packed_logprobs is None:
+        return [], []
+    return packed_logprobs.logprobs[:, 0].tolist(), packed_logprobs.cu_num_generated_tokens
 
 
 def _take_logprobs(output: Any, index: int, packed_logprobs: Any) -> Any:
