@@ -23,6 +23,7 @@ from megarl.types import Metrics
 GIB = 2**30
 SPARE_BYTES = GIB // 4  # of freed memory, which a rank or engine may keep between phases
 MEASURE_SECONDS = 10.0
+COUNT_PAGES_SECONDS = 60.0
 KERNEL_CACHES = {"ONEDNN_PRIMITIVE_CACHE_CAPACITY": "64", "LRU_CACHE_CAPACITY": "64"}  # oneDNN's, and torch's above it
 LARGE_PAGES = READ_AT_LOAD["GLIBC_TUNABLES"]
 CHILDREN = {"megarl.rollout.engines.worker": "engines", "megarl.rewards.worker": "graders"}
@@ -124,7 +125,7 @@ def resident() -> float:
 
 def _of_this_process() -> dict[str, float]:
     """Return the GiB of this process, its peak, and its engines and graders; any other child counts as part of it."""
-    return _measured(int(time.monotonic() / MEASURE_SECONDS))
+    return _measured(int(time.monotonic() / COUNT_PAGES_SECONDS))
 
 
 @lru_cache(maxsize=1)

@@ -61,7 +61,7 @@ def test_a_phase_gives_back_what_it_freed_beyond_the_spare_memory(tmp_path):
 
 @pytest.mark.processes
 def test_each_kind_of_process_is_counted_for_itself(mesh, monkeypatch):
-    monkeypatch.setattr(memory, "MEASURE_SECONDS", 1e-3)
+    monkeypatch.setattr(memory, "COUNT_PAGES_SECONDS", 1e-3)
     alone = memory_of_ranks(mesh)
     assert alone["memory/rank_max"] == alone["memory/ranks"] > 0.05
     assert alone["memory/engines"] == alone["memory/graders"] == 0
