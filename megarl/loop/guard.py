@@ -265,6 +265,7 @@ class EngineGuard:
     def _describe_mismatch(self, suspects: list[int], mismatches: dict[int, Mismatch], limit: float) -> str:
         """Return a message with the first suspect's mismatch, the other suspects, and the rest's worst mismatch."""
         first_suspect, *other_suspects = suspects
+        limit *= mismatches[first_suspect].limit_factor
         message = f"the log-probs of rollout engine {first_suspect} {mismatches[first_suspect]} ({LIMIT_KEY}={limit:g})"
         if other_suspects:
             noun = "engines" if len(other_suspects) > 1 else "engine"

@@ -63,7 +63,7 @@ def _mismatches(config: Config, result: Replayed, texts: Texts) -> Iterator[Caus
     """The samples, or else the probe, which they would dilute."""
     for is_probe, limit in ((False, mismatch_limit(config, config.rollout)), (True, mismatch_limit(config))):
         samples = [one for one in result.samples if one.is_probe == is_probe]
-        logprobs = [value for one in samples for value in one.logprobs[one.own]]
+        logprobs = [value for one in samples for value in one.logprobs[one.own] if math.isfinite(value)]
         limit *= entropy_factor(config, -fmean(logprobs or [0.0]))
         if found := [*_of_engines(config, result, samples, limit, texts)]:
             yield from found

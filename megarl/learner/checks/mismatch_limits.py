@@ -53,6 +53,7 @@ def raise_on_mismatch(of_engines: dict[int, Mismatch], limit: float) -> None:
     """Raise MismatchError if any engine's mismatch exceeds the limit. This default check never samples again."""
     for engine, mismatch in of_engines.items():
         if mismatch.exceeds(limit):
+            limit *= mismatch.limit_factor
             raise MismatchError(f"the log-probs of rollout engine {engine} {mismatch}; {LIMIT_KEY} is {limit:g}")
 
 
