@@ -1,7 +1,6 @@
 """Check that all ranks belong to one run. Each node has its own packages, config, model and code; if they
 differed, the run would go on with a wrong result."""
 
-import math
 import os
 import platform
 import socket
@@ -18,7 +17,7 @@ from megarl.learner.model import check_precision
 from megarl.models.family import architecture, read_hf_config
 from megarl.run.fingerprints import inputs
 from megarl.runtime.cgroups import memory_limit
-from megarl.runtime.distributed.rendezvous import reach_ray_engines
+from megarl.runtime.distributed.rendezvous import connection_limit, reach_ray_engines
 from megarl.runtime.libraries.versions import package_versions
 from megarl.runtime.storage.holders import device_of
 from megarl.types import UserError
@@ -37,8 +36,7 @@ def join_run(given: Config, resolved: Config | None) -> tuple[Config, Mesh, Chec
     check_precision(given.model.precision)
     if given.rollout.placement == "ray":
         reach_ray_engines()
-    # The weight sync's communicator can't be aborted while it connects. torch reads this limit once; it is 30 minutes.
-    os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(math.ceil(given.rollout.sync_seconds)))
+    os.environ.update(connection_limit(given.rollout.sync_seconds))
     mesh = Mesh(given.learner, Path(given.run.dir))
     check_ranks(given, mesh)
     config = _with_own_folders(mesh.broadcast(resolved), given)

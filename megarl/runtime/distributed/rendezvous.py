@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import socket
 import time
@@ -51,6 +52,15 @@ def listens_beyond_loopback() -> bool:
 def reach_ray_engines() -> None:
     """Keep NCCL off loopback even on one node: the weight sync's group includes workers on other nodes."""
     os.environ.setdefault("NCCL_SOCKET_IFNAME", "^docker,lo")
+
+
+def connection_limit(seconds: float) -> dict[str, str]:
+    """Return the environment variable that limits how long the weight sync's NCCL communicator may connect.
+
+    Meanwhile it can't be aborted. torch reads the variable once, and would wait for 30 minutes.
+    """
+    name = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
+    return {name: os.environ.get(name, str(math.ceil(seconds)))}
 
 
 def loopback_store(port: int = 0) -> dist.TCPStore:
@@ -119,7 +129,7 @@ def _connect(rank: int, size: int, timeout: timedelta) -> dist.Store:
             return store
         raise RanksMissing(f"torchrun has ended on {address}; its output says why")
     if rank:
-        return dist.TCPStore(LOOPBACK if on_one_node() else address, port, timeout=timeout)
+        return dist.TCPStore(LOOPBACK if on_one_node() else address, port, timeout=DATA_CHECK_TIME)
     try:
         if on_one_node():
             return loopback_store(port)
