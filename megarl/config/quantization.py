@@ -8,6 +8,7 @@ from typing import Any
 from megarl.config.rollout import RolloutConfig
 from megarl.models.architecture import Architecture
 from megarl.models.weights import weight_table
+from megarl.runtime.libraries.cuda_toolkit import toolkit_folder
 from megarl.types import UserError
 
 # In FP8, routers would choose other experts than the learner's.
@@ -31,10 +32,17 @@ def quantization_options(
         "quantization_config": given
         | {"ignore": [*given.get("ignore", []), *ROUTERS, *unquantized, *ENCODERS * images]},
     }
-    if rollout.quantization == "fp8_per_channel" and "moe_backend" not in rollout.vllm:
-        # CUTLASS's MoE kernel keeps strides in tensors that CUDA graphs capture, and that a sync or a sleep frees.
+    if _needs_triton_experts(rollout) and "moe_backend" not in rollout.vllm:
         options["moe_backend"] = "triton"
     return options
+
+
+def _needs_triton_experts(rollout: RolloutConfig) -> bool:
+    """Return whether the MoE kernel that vLLM would choose can't run."""
+    if rollout.quantization == "fp8_per_block":  # FlashInfer's, which calls nvcc for each shape
+        return rollout.expert_parallel and toolkit_folder() is None
+    # CUTLASS's keeps strides in tensors that CUDA graphs capture, and that a sync or a sleep frees.
+    return rollout.quantization == "fp8_per_channel"
 
 
 def check_shapes(rollout: RolloutConfig, arch: Architecture) -> None:

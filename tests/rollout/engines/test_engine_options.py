@@ -259,3 +259,21 @@ def test_responses_that_outgrow_the_cache_are_preempted_and_counted(pool):
     assert sum(len(response.token_ids) == 8 for response in responses) >= 3
     assert metrics["engines/preemptions"] >= 1 and metrics["engines/kv_cache_max"] == 1
     assert 0 < metrics["engines/kv_cache_mean"] < 1
+
+
+def test_fp8_kernels_that_call_nvcc_find_it_or_are_avoided(tmp_path, monkeypatch):
+    for name in ("CUDA_HOME", "CUDA_PATH"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("PATH", "")
+    monkeypatch.setattr("megarl.runtime.libraries.cuda_toolkit.USUAL_FOLDER", tmp_path)
+    monkeypatch.setattr("torch.cuda.is_available", lambda: True)
+    monkeypatch.setattr("torch.cuda.device_count", lambda: 2)
+    monkeypatch.setattr("torch.cuda.get_device_capability", lambda: (9, 0))
+    experts = ("rollout.tensor_parallel_size=2", "rollout.expert_parallel=true")
+    config = config_of("model.precision=bf16", "rollout.quantization=fp8_per_block", CORRECTED, *experts)
+    assert quantization_options(config.rollout)["moe_backend"] == "triton"
+    assert "CUDA_HOME" not in engine_environment(config, 0)
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin/nvcc").touch(0o755)
+    assert "moe_backend" not in quantization_options(config.rollout)
+    assert engine_environment(config, 0)["CUDA_HOME"] == str(tmp_path)
