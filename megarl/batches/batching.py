@@ -59,7 +59,7 @@ class Plan:
     share_prompts: bool  # a micro-batch is laid out as a prefix tree
     tokens: int  # that a pass over all micro-batches computes, without padding
     unshared_tokens: int  # in such a pass if nothing were shared
-    oversized: int = 0  # tokens of the largest episode whose unshared branches exceed a micro-batch
+    oversized: int = 0  # tokens of the largest episode with branches, or pair, that exceeds a micro-batch unshared
     fullest: int = 0  # tokens of the largest micro-batch
 
     def __len__(self) -> int:
@@ -184,15 +184,17 @@ def make_plan(sequences: Sequences, rules: Rules) -> Plan:
     run = [i for i in range(len(idle)) if not idle[i]]
     sizes = _Sizes(sequences, run, rules)
     unshared = sum(sum(sizes.rows[i]) for i in run)
-    branched = [unit for unit in _units(run, sizes, rules) if any(len(sizes.rows[i]) > 1 for i in unit[1])]
-    largest = max((tokens for tokens, _ in branched), default=0)
+    indivisible = [
+        tokens for tokens, unit in _units(run, sizes, rules) if len(unit) > 1 or len(sizes.rows[unit[0]]) > 1
+    ]
+    largest = max(indivisible, default=0)
     oversized = largest if largest > rules.micro_batch_tokens else 0
     members = _updates(sequences.prompt_index, rules)
     running = [[i for i in update if not idle[i]] for update in members]
     plan = partial(Plan, sequences.prompt_index, sequences.response_tokens, members, unshared_tokens=unshared)
     may = rules.share_prompts == "auto" or rules.share_prompts == "branches" and bool(sequences.branches.any())
     if rules.share_prompts is True or may and rules.packing:
-        # An episode that fits a micro-batch only as a tree is shared, however little the step saves.
+        # An episode or a pair that fits a micro-batch only as a tree is shared, however little the step saves.
         most = math.inf if rules.share_prompts is True or oversized else rules.worth_sharing * unshared
         trees = {prompt: sum(sizes.added(group)) for prompt, group in sizes.groups(run).items()}
         branches = sum(len(sizes.rows[i]) for i in run) - len(trees)

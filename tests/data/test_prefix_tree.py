@@ -116,6 +116,16 @@ def test_single_turns_share_their_prompt_and_nothing_else_even_beside_a_rejected
     assert micro.prefix.tolist() == [-1, 0, 0, -1, 3, 3, 3]
 
 
+def test_a_pair_that_fits_only_with_its_prompt_shared_is_shared():
+    groups = [(prompt, [Episode(prompt) for _ in range(2)]) for prompt in ([1] * 40, [2, 3])]
+    for episode, last_of_prompt in zip(episodes_of(groups), (39, 39, 1, 1), strict=True):
+        episode.call(last_of_prompt, [], [7, 8])
+    plan = make_plan(kept_of(groups), Rules(1, 50, share_prompts="auto", pairs=True, worth_sharing=0.0))
+    assert plan.share_prompts and plan.fullest <= 50
+    roomy = make_plan(kept_of(groups), Rules(1, 100, share_prompts="auto", pairs=True, worth_sharing=0.0))
+    assert not roomy.share_prompts
+
+
 @pytest.mark.parametrize("seed", range(5))
 def test_the_plan_has_the_tokens_that_are_computed_and_shares_an_episode_that_fits_only_so(seed):
     kept, rules = kept_of(random_groups(seed)), Rules(1, 64, share_prompts="auto", worth_sharing=0.0)
