@@ -2,7 +2,7 @@
 #   docker build -t megarl .
 #   docker build -t megarl --build-arg APEX=COMMIT .     also compiles Apex at this commit or tag of NVIDIA/apex
 #
-# The base has no cuDNN: torch brings its own, and Transformer Engine would mix the libraries of the two.
+# The base has no cuDNN: torch brings its own, which Transformer Engine uses too.
 FROM nvidia/cuda:13.0.2-devel-ubuntu24.04
 
 # Without libibverbs and its providers, NCCL falls back from InfiniBand or RoCE to TCP and prints no warning.
