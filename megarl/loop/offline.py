@@ -91,7 +91,7 @@ def run_steps(
         held_out_rows: int = mesh.broadcast(len(held_out) if held_out else 0)
         learner = Learner(config, recipe, read_hf_config(config.model.path), mesh)
         if tokens := settle_micro_batch(learner):
-            log.say(f"chosen for this GPU: micro_batch_tokens={tokens}")
+            _announce_micro_batch(job, tokens)
         objective = make_objective(job, learner)
         at_start = objective.prepare(train, held_out)
         job.restore(learner)
@@ -147,10 +147,29 @@ def settle_micro_batch(learner: Learner) -> int | None:
     longest = token_limits(config, "conversation").sequence
     sequences = config.schedule.prompts_per_step * (2 if config.run.job == "dpo" else 1)
     wanted = min(config.micro_batch_tokens, sequences * longest)  # no step has more
+    smallest = SMALLEST_MICRO_BATCH  # the only size that has been checked against the memory
     with phase("memory_trial"):
-        tokens = proven_micro_batch(learner, wanted, SMALLEST_MICRO_BATCH, min(longest, SMALLEST_MICRO_BATCH))
+        tokens = proven_micro_batch(learner, wanted, smallest, min(longest, smallest), first=smallest)
     learner.micro_batch_tokens = tokens
     return tokens
+
+
+def _announce_micro_batch(job: Job, tokens: int) -> None:
+    job.log.say(f"chosen for this GPU: micro_batch_tokens={tokens}")
+    if risk := risk_of_long_rows(job.config, tokens):
+        job.log.say(warning(ADVICE, risk))
+
+
+def risk_of_long_rows(config: Config, proven_tokens: int) -> str | None:
+    """Return a line if rows are kept that are longer than the micro-batch that is proven to fit."""
+    longest = token_limits(config, "conversation").sequence
+    if proven_tokens >= longest:
+        return None
+    recompute = "" if config.learner.recompute == "full" else "set learner.recompute=full, or "
+    return (
+        f"rows of up to {longest:,} tokens are kept, but one of more than {proven_tokens:,} may not fit this GPU; if "
+        f"there are any, {recompute}leave them out with data.max_sequence_tokens={proven_tokens}"
+    )
 
 
 def on_all_ranks[Item](mesh: Mesh, batches: Iterable[Item]) -> Iterator[Item | None]:

@@ -24,14 +24,15 @@ _SHRINK = 0.75
 _TOKEN_STEP = 256
 
 
-def proven_micro_batch(learner: Learner, wanted: int, smallest: int, sequence: int) -> int:
+def proven_micro_batch(learner: Learner, wanted: int, smallest: int, sequence: int, first: int | None = None) -> int:
     """Return the most tokens, from `smallest` to `wanted`, with which a backward pass fits. Collective.
 
-    `sequence` is the length of the longest sample. Weights and random state stay as they are.
+    `sequence` is the length of the longest sample. `first` is the size of the first pass, which nothing guards; by
+    default it relies on an estimate that `wanted` fits. Weights and random state stay as they are.
     """
     if wanted <= smallest:
         return smallest
-    tokens = max(wanted // _FIRST_FRACTION, smallest)
+    tokens = first or max(wanted // _FIRST_FRACTION, smallest)
     with trial_learner(learner) as trial:
         peak = _peak_bytes(trial, tokens, sequence)
         while tokens < wanted:
