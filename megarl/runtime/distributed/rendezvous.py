@@ -145,9 +145,9 @@ def fresh_keys(store: dist.Store, rank: int, size: int) -> dist.Store:
     be the prefix, as it may differ between nodes. So each rank draws a new ticket, which rank 0 answers with a prefix.
     """
     if rank:
-        ticket = f"megarl/ticket/{store.add('megarl/tickets', 1)}"
-        store.wait([ticket], DATA_CHECK_TIME)
-        fresh = dist.PrefixStore(store.get(ticket).decode(), store)
+        answer = f"megarl/ticket/{store.add('megarl/tickets', 1)}"
+        store.wait([answer], DATA_CHECK_TIME)
+        fresh = dist.PrefixStore(store.get(answer).decode(), store)
         fresh.add("joined", 1)
         return fresh
     prefix, answered = uuid.uuid4().hex, 0
