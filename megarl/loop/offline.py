@@ -168,7 +168,7 @@ def risk_of_long_rows(config: Config, proven_tokens: int) -> str | None:
     recompute = "" if config.learner.recompute == "full" else "set learner.recompute=full, or "
     return (
         f"rows of up to {longest:,} tokens are kept, but one of more than {proven_tokens:,} may not fit this GPU; if "
-        f"there are any, {recompute}leave them out with data.max_sequence_tokens={proven_tokens}"
+        f"there are any, {recompute}start a run with data.max_sequence_tokens={proven_tokens}"
     )
 
 

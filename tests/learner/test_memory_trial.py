@@ -38,6 +38,6 @@ def test_no_pass_exceeds_the_memory(config, monkeypatch, room_in_tokens):
 
 def test_rows_beyond_the_proven_size_are_warned_of(config):
     assert offline.risk_of_long_rows(config, 16384) is None
-    assert "learner.recompute=full, or leave them out with data.max_sequence_tokens=6144" in offline.risk_of_long_rows(
+    assert "learner.recompute=full, or start a run with data.max_sequence_tokens=6144" in offline.risk_of_long_rows(
         config, 6144
     )
