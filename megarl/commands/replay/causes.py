@@ -4,6 +4,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass, field
+from itertools import chain
 from statistics import fmean
 
 import numpy as np
@@ -63,11 +64,17 @@ def _mismatches(config: Config, result: Replayed, texts: Texts) -> Iterator[Caus
     """The samples, or else the probe, which they would dilute."""
     for is_probe, limit in ((False, mismatch_limit(config, config.rollout)), (True, mismatch_limit(config))):
         samples = [one for one in result.samples if one.is_probe == is_probe]
-        logprobs = [value for one in samples for value in one.logprobs[one.own] if math.isfinite(value)]
-        limit *= entropy_factor(config, -fmean(logprobs or [0.0]))
+        limit *= entropy_factor(config, _mean_surprisal(samples))
         if found := [*_of_engines(config, result, samples, limit, texts)]:
             yield from found
             return
+
+
+def _mean_surprisal(samples: list[Traced]) -> float:
+    """Return the mean -log p of the sampled tokens whose log-prob is finite; 0 without any."""
+    logprobs = chain.from_iterable(sample.logprobs[sample.own] for sample in samples)
+    finite = [logprob for logprob in logprobs if math.isfinite(logprob)]
+    return -fmean(finite) if finite else 0.0
 
 
 def _of_engines(config: Config, result: Replayed, samples: list[Traced], limit: float, texts: Texts) -> Iterator[Cause]:
