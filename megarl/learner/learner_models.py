@@ -66,6 +66,7 @@ class LearnerModels:
         self.recipe = recipe
         self.mesh = mesh
         self.micro_batch_tokens = config.micro_batch_tokens  # a run on GPUs sets what it has chosen
+        self.recompute_above: int | None = None  # a backward pass with a micro-batch of more tokens recomputes
         self.temperature = used_temperature(temperature)
         self.arch = architecture(hf_config)
         check_options(config.learner, config.model.precision, hf_config)

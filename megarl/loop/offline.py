@@ -10,17 +10,15 @@ from megarl.config import Config
 from megarl.data.chat.tokenizer import policy_tokenizer
 from megarl.data.checked import CheckedData
 from megarl.data.sft.demonstrations import Demonstrations
-from megarl.data.sft.limits import token_limits
-from megarl.learner.checks.memory_trial import proven_micro_batch
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.scatter import scatter
 from megarl.loop.disk_check import check_disk
 from megarl.loop.job import Job
+from megarl.loop.offline_sizes import settle_micro_batch
 from megarl.loop.self_check import check_learner
 from megarl.models.family import read_hf_config
 from megarl.monitoring.metrics import update_metrics
-from megarl.planner.offline import SMALLEST_MICRO_BATCH
 from megarl.recipes.published import SFT
 from megarl.recipes.recipe import Recipe
 from megarl.run.checked_run import CheckedRun
@@ -90,8 +88,8 @@ def run_steps(
         config, mesh, log = job.config, job.mesh, job.log
         held_out_rows: int = mesh.broadcast(len(held_out) if held_out else 0)
         learner = Learner(config, recipe, read_hf_config(config.model.path), mesh)
-        if tokens := settle_micro_batch(learner):
-            _announce_micro_batch(job, tokens)
+        if sizes := settle_micro_batch(learner):
+            sizes.announce(log.say)
         objective = make_objective(job, learner)
         at_start = objective.prepare(train, held_out)
         job.restore(learner)
@@ -134,42 +132,6 @@ def run_steps(
             if not is_rehearsal:
                 job.announce_export()
     return learner
-
-
-def settle_micro_batch(learner: Learner) -> int | None:
-    """On GPUs, give the learner the largest micro-batch that fits, unless the config sets one. Collective.
-
-    Return its tokens. Which rows are kept doesn't depend on it, so a run may resume on other GPUs.
-    """
-    if learner.mesh.device.type != "cuda" or learner.config.learner.micro_batch_tokens:
-        return None
-    config = learner.config
-    longest = token_limits(config, "conversation").sequence
-    sequences = config.schedule.prompts_per_step * (2 if config.run.job == "dpo" else 1)
-    wanted = min(config.micro_batch_tokens, sequences * longest)  # no step has more
-    smallest = SMALLEST_MICRO_BATCH  # the only size that has been checked against the memory
-    with phase("memory_trial"):
-        tokens = proven_micro_batch(learner, wanted, smallest, min(longest, smallest), first=smallest)
-    learner.micro_batch_tokens = tokens
-    return tokens
-
-
-def _announce_micro_batch(job: Job, tokens: int) -> None:
-    job.log.say(f"chosen for this GPU: micro_batch_tokens={tokens}")
-    if risk := risk_of_long_rows(job.config, tokens):
-        job.log.say(warning(ADVICE, risk))
-
-
-def risk_of_long_rows(config: Config, proven_tokens: int) -> str | None:
-    """Return a line if rows are kept that are longer than the micro-batch that is proven to fit."""
-    longest = token_limits(config, "conversation").sequence
-    if proven_tokens >= longest:
-        return None
-    recompute = "" if config.learner.recompute == "full" else "set learner.recompute=full, or "
-    return (
-        f"rows of up to {longest:,} tokens are kept, but one of more than {proven_tokens:,} may not fit this GPU; if "
-        f"there are any, {recompute}start a run with data.max_sequence_tokens={proven_tokens}"
-    )
 
 
 def on_all_ranks[Item](mesh: Mesh, batches: Iterable[Item]) -> Iterator[Item | None]:

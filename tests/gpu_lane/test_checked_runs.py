@@ -20,6 +20,16 @@ if not os.environ.get("MEGARL_PROCESS"):
             out.mul_(2)
     gemm._gemm = with_doubled_weight_gradient
 """
+ROOM_FOR_16_TOKENS = """
+import os
+if "RANK" in os.environ and not os.environ.get("MEGARL_PROCESS"):
+    from megarl.learner.checks import memory_trial
+    from megarl.loop import offline_sizes
+    offline_sizes.SMALLEST_MICRO_BATCH = 16
+    def largest_with_room(learner, bytes_per_token, fewest, most):
+        return most if learner.recompute_above == 0 else fewest
+    memory_trial._largest_with_room = largest_with_room
+"""
 
 
 @pytest.fixture
@@ -72,6 +82,21 @@ def test_dpo_tries_its_micro_batch_checks_its_gradient_and_resumes_to_the_same_b
         assert "micro_batch_tokens=2560" in done.stdout and "gradient check: " in done.stdout
     assert "scored 32 pairs" in done.stdout, "those of the added step, before the checkpoint is loaded"
     exports = [(tmp_path / name / "hf/model.safetensors").read_bytes() for name in ("whole", "cut")]
+    assert exports[0] == exports[1]
+
+
+def test_a_row_that_is_longer_than_the_gpus_micro_batch_trains_as_with_full_recomputation(sft, tmp_path):
+    rows = [{"question": f"{n}+1=", "answer": str(n + 1) * (1 if n else 30)} for n in range(8)]  # one rank gets it
+    (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    (tmp_path / "hook.py").write_text(ROOM_FOR_16_TOKENS)
+    settings = ["run.steps=2", "learner.micro_batch_tokens=null", "data.max_sequence_tokens=40"]
+    settings += ["rollout.max_response_tokens=32"]
+    for recompute in ("none", "full"):
+        done = sft(recompute, *settings, f"learner.recompute={recompute}", MEGARL_TEST_HOOK=str(tmp_path / "hook.py"))
+        assert done.returncode == 0, done.stdout + done.stderr
+        assert "micro_batch_tokens=16" in done.stdout
+        assert ("a longer row recomputes" in done.stdout) == (recompute == "none")
+    exports = [(tmp_path / name / "hf/model.safetensors").read_bytes() for name in ("none", "full")]
     assert exports[0] == exports[1]
 
 
