@@ -101,8 +101,9 @@ def test_its_data_loads_in_the_published_layout(name, hub):
 def test_no_check_of_its_data_prompts_or_reward_refuses_it(name, hub, tmp_path, monkeypatch):
     """With its published config.json, but a tokenizer of bytes. The checks of GPUs can't pass here."""
     monkeypatch.setattr("megarl.loop.preflight.check_machine", lambda *_, **__: None)
-    for check in ("check_vllm", "check_generation"):
-        monkeypatch.setattr(f"megarl.models.families.qwen4.Qwen4.{check}", lambda *_: None)
+    if name == "qwen4_35b_a3b":  # its engines need GPUs and vLLM 0.36
+        monkeypatch.setattr("megarl.models.families.qwen4.Qwen4.check_vllm", lambda *_: None)
+        monkeypatch.setattr("megarl.loop.preflight.model.check_generation", lambda *_, **__: None)
     push_data_sets(hub)
     tokenizer = tokenizer_for(TEMPLATES["qwen3"])
     tokenizer.save_pretrained(model := tmp_path / "model")

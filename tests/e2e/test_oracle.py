@@ -199,7 +199,7 @@ FULL = {
     "sft": (
         "chat",
         f"{UPDATES} data.train=chats.jsonl data.validation=chats.jsonl data.chat_template=true data.eval_limit=5 "
-        "run.steps=4",
+        "data.decontaminate=false run.steps=4",
     ),
     **{
         f"adapted {family}": (f"{family}_oblong", f"{EXPERT_LORA} {settings}")
@@ -313,7 +313,7 @@ def test_the_metrics_that_runs_write_are_documented(run_of):
 @pytest.mark.processes
 @pytest.mark.full
 def test_runs_write_exactly_the_documented_metrics_but_for_those_of_gpus(run_of):
-    runs = [run_of(name) for name in ("dapo", "ppo", "remax", "tasks", "stale", "sft", "rewarded", "sdpo")]
+    runs = [run_of(name) for name in ("dapo", "ppo", "remax", "tasks", "stale", "sft", "rewarded", "sdpo", "centered")]
     assert undocumented(*runs) == []
     # test_own_algorithm.py, test_published_methods.py and test_structured_outputs.py have these in their runs.
     elsewhere = {"custom/NAME/NAME", "episode/constrained", "episode/forced", "alarms/zero_gradient", "time/scoring"}

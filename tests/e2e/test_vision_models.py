@@ -120,7 +120,7 @@ def test_a_rehearsal_passes(config_for, tmp_path):
 @pytest.mark.parametrize("model_type", TEXT_MODEL)
 def test_transformers_and_plain_vllm_load_an_export_with_its_encoder(model_type, vision_model, config_for, tmp_path):
     config, source = config_for(model_type), vision_model(model_type)
-    train(config, tmp_path / "run", "run.export=true", command="sft")
+    train(config, tmp_path / "run", "run.export=true", "data.decontaminate=false", command="sft")
     trained, report = AutoModelForImageTextToText.from_pretrained(
         export := tmp_path / "run/hf", output_loading_info=True
     )

@@ -169,6 +169,7 @@ def test_a_generated_config_trains_correctly(case, tmp_path, cache):
 def test_a_run_is_correct_whose_only_gradient_is_the_rounding_error_of_balanced_experts(tmp_path, cache):
     trial = Trial(Case.parse(ONE_TOKEN), tmp_path / "case", cache, until="oracle")
     trial.settings.variants["environment"] = {"environment.name": "user_code:scored_turns"}
+    trial.settings.variants["boundary"] = {"rollout.max_response_tokens": 1}
     trial.run()
     settings = trial.settings.stages()["whole"]
     assert "all_experts" in settings["+policy"] and settings["rollout.max_response_tokens"] == 1

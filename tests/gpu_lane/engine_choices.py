@@ -244,6 +244,8 @@ def ask(case):
     from megarl.config.quantization import check_shapes
     from megarl.loop.preflight.drafter import check_drafter
     from megarl.models.family import architecture, read_hf_config
+    from megarl.planner.gpus import GPUS
+    from megarl.planner.search import with_planned_sizes
     from megarl.rollout.engines.adapters import adapter_options, check_adapters, policy_manifest
     from megarl.rollout.engines.engine import engine_environment
     from megarl.rollout.engines.options import check_engine_options, engine_options
@@ -270,6 +272,7 @@ def ask(case):
         warnings = [finding.message for finding in findings_of(check)]
     except UserError as error:
         return {"refused": str(error)}
+    config = with_planned_sizes(config, arch, GPUS["h100"])
     os.environ |= engine_environment(config, 0)
     del os.environ["CUDA_VISIBLE_DEVICES"]  # one node stands for all of the engine's
     manifest = policy_manifest(config, arch)

@@ -102,6 +102,7 @@ def write_drafter(name, folder, is_trained):
 
 JOBS = {
     "readme": Job("qwen2", 2, f"{AWAKE} data.eval=data/test.jsonl eval.samples_per_prompt=2", says=("sleep=false",)),
+    "qwen2": Job("qwen2", 2, ""),
     "fp8 apart": Job(
         "qwen3_moe", 2, f"{NO_DYNAMO} {APART} {FP8}channel {REPLAY} schedule.samples_per_prompt=8", FP8_WEIGHTS
     ),

@@ -162,10 +162,10 @@ BUGS = {
         "megarl.rollout.weight_sync.transfer:synchronize", "stream(device)", "stream(0)", "readme", "race: "
     ),
     "the KV cache isn't woken": Bug(  # so vLLM's scheduler stays paused
-        "megarl.rollout.engines.vllm_engine:Engine.wake", "sorted(wanted)", '["weights"]', "readme", STALL
+        "megarl.rollout.engines.vllm_engine:Engine.wake", "sorted(wanted)", '["weights"]', "qwen2", STALL
     ),
     "the weights' memory isn't woken": Bug(
-        "megarl.rollout.engines.vllm_engine:Engine.wake", "sorted(wanted)", '["kv_cache"]', "readme", "sleeping memory"
+        "megarl.rollout.engines.vllm_engine:Engine.wake", "sorted(wanted)", '["kv_cache"]', "qwen2", "sleeping memory"
     ),
     "a sync moves the embedding from under the graphs": Bug(
         "megarl.rollout.weight_sync.vllm_model:EngineModel._derive",

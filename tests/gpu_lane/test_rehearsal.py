@@ -16,7 +16,7 @@ from tiny_models import make_model
 
 pytestmark = [pytest.mark.processes, pytest.mark.full]
 SETTINGS = """quickstart model.precision=bf16 data.eval=null recipe=grpo rollout.max_sequences=32 run.steps=2
-    learner.world_size=1 learner.tensor_model_parallel_size=1 schedule.samples_per_prompt=4"""
+    learner.world_size=1 learner.tensor_model_parallel_size=1 schedule.samples_per_prompt=4 rollout.sleep=true"""
 FEW_TOKENS = "schedule.prompts_per_step=1 rollout.max_response_tokens=8 learner.micro_batch_tokens=24"
 ADVICE = "the nearest layout that should fit: "
 
@@ -62,7 +62,7 @@ def test_an_engine_on_the_gpu_counts_in_its_memory_until_it_sleeps(emulated, tmp
 
 def test_a_long_batch(megarl):
     """The built-in model's own responses are short."""
-    settings = "schedule.prompts_per_step=8 rollout.max_response_tokens=112"
+    settings = "schedule.prompts_per_step=8 rollout.max_response_tokens=112 learner.micro_batch_tokens=16384"
     status, said = megarl("train", 54, settings)
     assert status == 0 and "step 2/2" in said, said
     status, said = megarl("rehearse", 54, settings)

@@ -12,7 +12,9 @@ from gpu.report import Report
 from megarl.batch import build_demonstration_batch
 from megarl.learner.checks.mismatch_limits import LIMITS
 from megarl.learner.conversion.compare import read_by_transformers
+from megarl.models.architecture import Architecture
 from megarl.models.family import architecture, read_hf_config
+from megarl.types import UserError
 
 PROMPT = 4
 
@@ -33,8 +35,18 @@ def run(report: Report) -> None:
         with report.attempt(what := f"{family}: engine against learner"):
             folder = random_model(size, report.folder)
             arch = architecture(read_hf_config(folder))
-            if arch.recurrent or not arch.fits_transformer_engine:
+            if refusal := _refusal_of_vllm(arch):
+                report.skipped(what, refusal)
+            elif arch.recurrent or not arch.fits_transformer_engine:
                 report.at_most(what, _engine_against_learner(report, folder), LIMITS["bf16"], "nats")
+
+
+def _refusal_of_vllm(arch: Architecture) -> str | None:
+    try:
+        arch.check_vllm()
+    except UserError as error:
+        return str(error)
+    return None
 
 
 def _outcome(folder: Path, precision: str) -> Outcome:
