@@ -17,6 +17,10 @@ def can_begin_to_recompute(config: Config, arch: Architecture) -> bool:
     """Return whether a learner that is built without recomputation may run some passes with it."""
     if config.learner.recompute != "none" or config.learner.megatron:  # Megatron checks its fields only when built
         return False
+    return accepts_full_recompute(config, arch)
+
+
+def accepts_full_recompute(config: Config, arch: Architecture) -> bool:
     try:
         check_training(arch, config.with_settings(learner={"recompute": "full"}))
     except UserError:

@@ -29,6 +29,12 @@ if "RANK" in os.environ and not os.environ.get("MEGARL_PROCESS"):
     def largest_with_room(learner, bytes_per_token, fewest, most):
         return most if learner.recompute_above == 0 else fewest
     memory_trial._largest_with_room = largest_with_room
+    from megarl.learner import learner
+    def recomputing(config, original=learner.recomputing):
+        with open(f"recomputed by {os.environ['RANK']}", "a") as passes:
+            passes.write(".")
+        return original(config)
+    learner.recomputing = recomputing
 """
 
 
@@ -90,7 +96,7 @@ def test_a_row_that_is_longer_than_the_gpus_micro_batch_trains_as_with_full_reco
     (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     (tmp_path / "hook.py").write_text(ROOM_FOR_16_TOKENS)
     settings = ["run.steps=2", "learner.micro_batch_tokens=null", "data.max_sequence_tokens=40"]
-    settings += ["rollout.max_response_tokens=32"]
+    settings += ["rollout.max_response_tokens=32", "learner.gradient_check=false"]
     for recompute in ("none", "full"):
         done = sft(recompute, *settings, f"learner.recompute={recompute}", MEGARL_TEST_HOOK=str(tmp_path / "hook.py"))
         assert done.returncode == 0, done.stdout + done.stderr
@@ -98,6 +104,8 @@ def test_a_row_that_is_longer_than_the_gpus_micro_batch_trains_as_with_full_reco
         assert ("a longer row recomputes" in done.stdout) == (recompute == "none")
     exports = [(tmp_path / name / "hf/model.safetensors").read_bytes() for name in ("none", "full")]
     assert exports[0] == exports[1]
+    trial = 3 * "."  # of 16, 32 and 40 tokens
+    assert [file.read_text() for file in tmp_path.glob("recomputed by ?")] == 2 * [f"{trial}."], "one of two updates"
 
 
 def test_a_wrong_gradient_ends_the_job_without_a_restart_or_a_checkpoint(sft, tmp_path):

@@ -75,10 +75,17 @@ def test_a_pair_may_be_twice_as_long_as_a_sequence(settle, job, recomputes):
     assert len(lines_of(sizes)) == 1
 
 
-@pytest.mark.parametrize(("room_in_tokens", "settings"), [(2500, []), (7000, ["learner.recompute=selective"])])
-def test_rows_that_may_still_not_fit_are_warned_of(settle, room_in_tokens, settings):
-    sizes, _ = settle(room_in_tokens, *settings)
-    assert lines_of(sizes)[1].endswith(f"data.max_sequence_tokens={sizes.fitting_row}")
+def test_a_padded_pair_may_be_longer_than_any_micro_batch(settle):
+    sizes, learner = settle(20_000, "learner.packing=false", "learner.share_prompts=false", job="dpo")
+    assert (learner.recompute_above, sizes.fitting_row) == (16384, 32768)
+
+
+@pytest.mark.parametrize(
+    ("room_in_tokens", "recompute", "remedy"), [(2500, "none", "megarl plan"), (7000, "selective", "recompute=full")]
+)
+def test_rows_that_may_still_not_fit_are_warned_of(settle, room_in_tokens, recompute, remedy):
+    sizes, _ = settle(room_in_tokens, f"learner.recompute={recompute}")
+    assert lines_of(sizes)[1].endswith(f"{remedy}, or start a run with data.max_sequence_tokens={sizes.fitting_row}")
 
 
 def test_a_model_that_would_lose_gradients_never_recomputes(gemma4_e, gemma4_text):

@@ -15,6 +15,7 @@ from megarl.learner.checks.parameter_groups import is_expert, kind_of, owned_sha
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.modules.routing import Routes
+from megarl.learner.recomputation import FULL_RECOMPUTE
 
 COPY_LIMIT = 0.02  # of the relative difference of a gradient's copies, which are equal but for atomics
 SUM_LIMIT = 0.1  # of the relative difference between a joint gradient and the sum of its parts
@@ -80,6 +81,8 @@ def _mixes_replicas(learner: Learner) -> bool:
 def _backward(learner: Learner, minibatch: RankMinibatch, routes: Routes | None) -> None:
     config = learner.policy.module.config
     before = dict(vars(config))
+    if learner.recompute_above is not None:  # its longest rows will run so
+        vars(config).update(FULL_RECOMPUTE)
     if _mixes_replicas(learner):  # an expert's scales depend on all its tokens
         config.fp8 = None
     # A part doesn't recompute its last layer, which shows a fault of full recomputation, and takes no more memory.
