@@ -185,7 +185,8 @@ def test_the_key_of_verifiers_cloud_goes_to_no_other_url_unless_it_is_named(here
 from megarl.environments.verifiers.loading import load
 for client in ({}, {"base_url": "http://127.0.0.1"}, {"base_url": "http://127.0.0.1", "api_key_var": "PRIME_API_KEY"}):
     env = {"left": {"model": "m", "client": {"type": "eval", **client}}}
-    print(load({"taskset": "auction", "env": env, "allow_code_execution": False}).config.left.client.api_key_var)
+    settings = {"taskset": "auction", "env": env, "allow_code_execution": False, "host_variables": []}
+    print(load(settings).config.left.client.api_key_var)
 """
     variables = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])}
     printed = subprocess.check_output([PYTHON, "-c", program], cwd=here, env=variables, text=True)

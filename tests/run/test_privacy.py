@@ -17,6 +17,8 @@ from megarl.run.privacy import config_record, keep_private, remove_secrets
 from megarl.run.resume import differing
 from megarl.runtime.files import write_whole
 from megarl.runtime.storage.formats import KEY as FORMAT
+from megarl.runtime.storage.outputs import new_folder
+from megarl.runtime.storage.private_inputs import count_as_input, tracking_inputs
 from megarl.study.config import load_study
 from megarl.study.runner import run_study
 from megarl.types import UserError
@@ -80,6 +82,17 @@ def test_a_private_data_set_of_the_hub_closes_the_folder_also_offline(name, hub,
     (tmp_path / "run").chmod(0o755)
     keep_private(tmp_path / "run", parse_config(BASE | {"data": {"train": name}}))
     assert stat.S_IMODE((tmp_path / "run").stat().st_mode) == (0o700 if "private" in name else 0o755)
+
+
+@pytest.mark.parametrize("mode", [0o644, 0o600])
+def test_an_output_that_is_read_back_before_it_is_published_is_no_private_input(mode, tmp_path):
+    (source := tmp_path / "source").touch()
+    source.chmod(mode)
+    with tracking_inputs(), new_folder(tmp_path / "out") as unfinished:
+        (unfinished / "weights").touch()
+        (unfinished / "weights").chmod(0o644)
+        count_as_input(source, unfinished / "weights")
+    assert stat.S_IMODE((tmp_path / "out/weights").stat().st_mode) == mode
 
 
 def test_a_folder_of_all_users_is_refused_for_private_inputs(tmp_path):

@@ -30,7 +30,7 @@ from megarl.runtime.storage.holders import kernel_lock
 from megarl.runtime.storage.io_errors import append, best_effort, with_retries
 from megarl.runtime.storage.io_progress import fsync
 from megarl.runtime.storage.lease import fence, is_leased
-from megarl.runtime.storage.private_inputs import restrict
+from megarl.runtime.storage.private_inputs import SCRATCH, restrict
 from megarl.types import UserError
 
 # A reader takes a folder with one of these for a complete model, so they are moved into place last.
@@ -66,8 +66,8 @@ def scratch(place: Path, purpose: str) -> Iterator[Path]:
 
 def without_scratch(path: object) -> str:
     """Return a path for a message: for one in a scratch folder, which will be gone, the folder around that."""
-    found = re.match(r"(.*?)(?:^|/)\.[^/]*\.megarl-[0-9a-f]{16}", str(path))
-    return (found[1] or ".") if found else str(path)
+    found = SCRATCH.search(text := str(path))
+    return (text[: found.start()] or ".") if found else text
 
 
 def _prefix(purpose: str) -> str:

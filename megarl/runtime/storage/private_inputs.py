@@ -6,6 +6,7 @@ The readers of configs, data, models and samples call `count_as_input`, and `out
 from __future__ import annotations
 
 import os
+import re
 import stat
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -13,6 +14,7 @@ from pathlib import Path
 
 PACKAGE = Path(__file__).resolve().parents[2]
 PRIVATE_MARK = "megarl/private"  # in the hub's cache, a private file in the folder of each private repository
+SCRATCH = re.compile(r"(?:^|/)\.[^/]*\.megarl-[0-9a-f]{16}")  # a folder of outputs.scratch, which is always private
 Private = dict[Path, os.stat_result]  # files that not everyone may read, and folders that not everyone may enter
 _private: Private | None = None  # among the running command's inputs, and on the way to them
 
@@ -35,9 +37,13 @@ def count_as_input(*paths: str | Path) -> None:
 
 
 def private_among(inputs: Iterable[str | Path]) -> Private:
-    """Return the private ones of these files and folders, and of those that they lie in."""
+    """Return the private ones of these files and folders, and of those that they lie in.
+
+    What a command reads back from a scratch folder is no input: it was made from inputs that have been counted.
+    """
     existing = {Path(path).resolve() for path in inputs if os.path.exists(path)}
-    paths = {step for path in existing if not _is_published(path) for step in (path, *path.parents)}
+    given = [path for path in existing if not _is_published(path) and not SCRATCH.search(str(path))]
+    paths = {step for path in given for step in (path, *path.parents)}
     private = {}
     for path in paths:
         with suppress(FileNotFoundError):  # a running job has deleted it
