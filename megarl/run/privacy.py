@@ -8,15 +8,16 @@ from pathlib import Path
 
 from megarl.config import Config, dump_config, yaml12
 from megarl.config.shipped import CONFIGS
-from megarl.data.readers.downloads import is_downloaded, stand_ins
-from megarl.models.storage.hub import HUB_ID, SNAPSHOT, is_hub_id, private_mark
+from megarl.data.readers.downloads import stand_ins
+from megarl.models.storage.hub import HUB_ID, is_hub_id, private_mark
 from megarl.run.data_files import paths_of, sources_by_split
 from megarl.run.fingerprints import code_files
 from megarl.runtime.files import write_whole, writing
 from megarl.runtime.messages.recorded_secrets import with_placeholders
 from megarl.runtime.storage.outputs import is_own
-from megarl.runtime.storage.private_inputs import PRIVATE_MARK, closed_bits, count_as_input, private_among
+from megarl.runtime.storage.private_inputs import closed_bits, count_as_input, private_among
 from megarl.runtime.storage.records import CONFIG, CONFIG_BESIDE, SIGNATURES
+from megarl.runtime.storage.urls import URL
 from megarl.types import UserError
 
 
@@ -72,13 +73,11 @@ def _inputs(config: Config, config_file: str | Path | None) -> Iterator[Path]:
     names = config_file, model.path, model.base, model.adapter, model.reference, config.run.init_from
     for name in map(str, filter(None, names)):
         yield from [Path(name).expanduser(), *Path(name).glob("*.safetensors")]
-        if SNAPSHOT.search(name):
-            yield Path(name.partition("/snapshots/")[0], PRIVATE_MARK)
-        elif is_hub_id(name):
+        if is_hub_id(name):
             yield private_mark(name, "model")
     yield from code_files(config).values()
     for source in chain(*sources_by_split(config).values()):
-        if is_downloaded(source):
+        if URL.match(source):
             yield from stand_ins(source)
         elif HUB_ID.fullmatch(source):
             yield private_mark(source, "dataset")

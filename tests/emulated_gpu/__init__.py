@@ -70,7 +70,7 @@ def without_kernel_check() -> None:
     """Let every kernel and gradient pass its start-up check, which has nothing to compare without values."""
     from megarl.learner.checks import gradient_check, safe_kernels
 
-    gradient_check._confirm = lambda *_: None
+    gradient_check._confirm = lambda *_: {}
     gradient_check._Loss.missing_gradient = lambda _: {}
     safe_kernels.fault_of = lambda *_: None
 

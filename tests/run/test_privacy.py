@@ -16,9 +16,10 @@ from megarl.run.early_checks import check_secrets
 from megarl.run.privacy import config_record, keep_private, remove_secrets
 from megarl.run.resume import differing
 from megarl.runtime.files import write_whole
+from megarl.runtime.storage import private_inputs
 from megarl.runtime.storage.formats import KEY as FORMAT
 from megarl.runtime.storage.outputs import new_folder
-from megarl.runtime.storage.private_inputs import count_as_input, tracking_inputs
+from megarl.runtime.storage.private_inputs import PRIVATE_MARK, count_as_input, private_among, tracking_inputs
 from megarl.study.config import load_study
 from megarl.study.runner import run_study
 from megarl.types import UserError
@@ -93,6 +94,38 @@ def test_an_output_that_is_read_back_before_it_is_published_is_no_private_input(
         (unfinished / "weights").chmod(0o644)
         count_as_input(source, unfinished / "weights")
     assert stat.S_IMODE((tmp_path / "out/weights").stat().st_mode) == mode
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_a_hubs_model_is_as_private_as_its_repository_wherever_its_blobs_lie(is_private, tmp_path):
+    repository, blob = tmp_path / "cache/models--team--model", tmp_path / "cache/blobs/ab/abc"
+    weights = repository / "snapshots" / ("0" * 40) / "model.safetensors"
+    for file in (blob, weights, repository / PRIVATE_MARK):
+        file.parent.mkdir(parents=True)
+    blob.touch()
+    weights.symlink_to(blob)
+    (tmp_path / "cache").chmod(0o700)
+    if is_private:
+        (repository / PRIVATE_MARK).touch(0o600)
+    assert bool(private_among([weights])) == bool(private_among([weights.parent])) == is_private
+
+
+def test_a_public_data_set_stays_public_when_its_files_are_read_from_a_private_cache(hub, tmp_path):
+    hub.push("datasets/team/open", {"train.csv": "question,answer\n1+1=,02\n"})
+    with tracking_inputs():
+        [(_, row)] = Rows("data.train", "team/open", expected=["answer"])
+        assert row["answer"] == "02", "as written, so from the file"
+        assert not private_inputs._private
+
+
+@pytest.mark.parametrize(("token", "expected"), [(None, 0o755), (KEY, 0o700)])
+def test_a_data_set_at_hf_is_private_if_it_is_read_with_a_token(token, expected, tmp_path, monkeypatch):
+    monkeypatch.setattr("huggingface_hub.get_token", lambda: token)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    (tmp_path / "run").mkdir()
+    (tmp_path / "run").chmod(0o755)
+    keep_private(tmp_path / "run", parse_config(BASE | {"data": {"train": "hf://datasets/team/private"}}))
+    assert stat.S_IMODE((tmp_path / "run").stat().st_mode) == expected
 
 
 def test_a_folder_of_all_users_is_refused_for_private_inputs(tmp_path):

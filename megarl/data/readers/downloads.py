@@ -30,8 +30,14 @@ def stand_ins(url: str) -> list[Path]:
     if url.startswith("hf:"):
         from huggingface_hub import get_token
 
-        return [cache_folder()] if get_token() else []
-    return [] if url.startswith("http") else [cache_folder()]
+        return [_made_cache_folder()] if get_token() else []
+    return [] if url.startswith("http") else [_made_cache_folder()]
+
+
+def _made_cache_folder() -> Path:
+    with suppress(OSError):  # a download reports that
+        cache_folder().mkdir(mode=0o700, parents=True, exist_ok=True)
+    return cache_folder()
 
 
 def local_copy(setting: str, url: str, is_begun: bool) -> str:

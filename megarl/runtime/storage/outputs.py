@@ -30,7 +30,7 @@ from megarl.runtime.storage.holders import kernel_lock
 from megarl.runtime.storage.io_errors import append, best_effort, with_retries
 from megarl.runtime.storage.io_progress import fsync
 from megarl.runtime.storage.lease import fence, is_leased
-from megarl.runtime.storage.private_inputs import SCRATCH, restrict
+from megarl.runtime.storage.private_inputs import not_an_input, restrict
 from megarl.types import UserError
 
 # A reader takes a folder with one of these for a complete model, so they are moved into place last.
@@ -52,7 +52,7 @@ def scratch(place: Path, purpose: str) -> Iterator[Path]:
         outer = place / f"{_prefix(purpose)}{secrets.token_hex(8)}"
         try:  # around mkdir too: a signal is most often handled right after a system call
             outer.mkdir(0o700)  # an output may turn out to be private; the folder within follows the umask
-            with (outer / "lock").open("ab", buffering=0) as lock:
+            with (outer / "lock").open("ab", buffering=0) as lock, not_an_input(outer):
                 with suppress(OSError):  # a file system without locks: nothing is swept there
                     fcntl.flock(lock, fcntl.LOCK_EX)
                     lock.write(f"{socket.gethostname()}\n{kernel_lock(lock.fileno())}".encode())
@@ -66,8 +66,8 @@ def scratch(place: Path, purpose: str) -> Iterator[Path]:
 
 def without_scratch(path: object) -> str:
     """Return a path for a message: for one in a scratch folder, which will be gone, the folder around that."""
-    found = SCRATCH.search(text := str(path))
-    return (text[: found.start()] or ".") if found else text
+    found = re.match(r"(.*?)(?:^|/)\.[^/]*\.megarl-[0-9a-f]{16}", str(path))
+    return (found[1] or ".") if found else str(path)
 
 
 def _prefix(purpose: str) -> str:

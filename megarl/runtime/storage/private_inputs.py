@@ -14,9 +14,10 @@ from pathlib import Path
 
 PACKAGE = Path(__file__).resolve().parents[2]
 PRIVATE_MARK = "megarl/private"  # in the hub's cache, a private file in the folder of each private repository
-SCRATCH = re.compile(r"(?:^|/)\.[^/]*\.megarl-[0-9a-f]{16}")  # a folder of outputs.scratch, which is always private
+HUB_MODEL = re.compile(r".*?/models--[^/]+")  # its folder in the hub's cache
 Private = dict[Path, os.stat_result]  # files that not everyone may read, and folders that not everyone may enter
 _private: Private | None = None  # among the running command's inputs, and on the way to them
+_derived: list[Path] = []  # the folders of `not_an_input`
 
 
 @contextmanager
@@ -36,14 +37,20 @@ def count_as_input(*paths: str | Path) -> None:
         _private.update(private_among(paths))
 
 
-def private_among(inputs: Iterable[str | Path]) -> Private:
-    """Return the private ones of these files and folders, and of those that they lie in.
+@contextmanager
+def not_an_input(folder: Path) -> Iterator[None]:
+    """Within the block, what is read from this folder doesn't count: it was made from inputs that do."""
+    _derived.append(real := folder.resolve())
+    try:
+        yield
+    finally:
+        _derived.remove(real)
 
-    What a command reads back from a scratch folder is no input: it was made from inputs that have been counted.
-    """
-    existing = {Path(path).resolve() for path in inputs if os.path.exists(path)}
-    given = [path for path in existing if not _is_published(path) and not SCRATCH.search(str(path))]
-    paths = {step for path in given for step in (path, *path.parents)}
+
+def private_among(inputs: Iterable[str | Path]) -> Private:
+    """Return the private ones of these files and folders, and of those that they lie in."""
+    deciding = {_deciding_path(Path(path)) for path in inputs if os.path.exists(path)}
+    paths = {step for path in deciding if path and path.exists() for step in (path, *path.parents)}
     private = {}
     for path in paths:
         with suppress(FileNotFoundError):  # a running job has deleted it
@@ -72,9 +79,13 @@ def restrict(entries: Iterable[Path], output: Path) -> None:
             entry.chmod(stat.S_IMODE(status.st_mode) & ~closed)
 
 
-def _is_published(path: Path) -> bool:
-    """Return whether this is megarl's own file, or one of a hub's model, for which its PRIVATE_MARK speaks."""
-    return path.is_relative_to(PACKAGE) or "/models--" in str(path) and not str(path).endswith(PRIVATE_MARK)
+def _deciding_path(path: Path) -> Path | None:
+    """Return the path whose permissions say who may read an input; None for what is megarl's own."""
+    real = path.resolve()
+    for place in (path.parent.resolve() / path.name, real):  # a hub's file may link to a blob of all repositories
+        if model := HUB_MODEL.match(str(place)):
+            return Path(model[0], PRIVATE_MARK)
+    return None if any(map(real.is_relative_to, (PACKAGE, *_derived))) else real
 
 
 def _permits(mode: int, read_bit: int) -> bool:
