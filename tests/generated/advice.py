@@ -9,7 +9,7 @@ from megarl.config import Config
 
 REMOVED = object()
 VALUE = r"[\w./@-]*[\w]"
-ONE_VALUE = r"(?:use|leave it at)(?: at least| at most| fp32 or)? (\d[\d.e-]*|true|false|auto|none|bf16)(?: here)?"
+ONE_VALUE = r"(?:use|leave it at)(?: at least| at most| fp\d+ or)? (\d[\d.e-]*|true|false|auto|none|bf16)(?: here)?"
 
 
 def config_keys(section=Config, prefix=""):

@@ -71,7 +71,6 @@ OF_VARIANTS = {
         FAMILIES[trait].passes_on for trait in settings["+teacher"] if trait in FAMILIES
     ),
     "unusable Given: it has no sampling mask": lambda settings: settings.get("rollout.sampling_mask"),  # by advice
-    "nvfp4 is only for Qwen4": lambda settings: True,
     "holds no critic": lambda settings: True,
     "is a dp_reshardable checkpoint": lambda settings: "layout" in settings.get("+first_without", ()),
     "are only in this model's routed experts": lambda settings: True,

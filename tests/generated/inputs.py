@@ -131,7 +131,7 @@ def write_data(folder, images=False):
         (folder / "splits" / split).mkdir(parents=True)
         (folder / "splits" / split / "rows.json").write_text(json.dumps(files[name]))
     flawed = [row | {"menu": [row["answer"], "0"]} for row in files["train"]]  # its vocabulary has no letters for them
-    for name, rows in (files | {"flawed": [*flawed, flawed[0] | {"question": "Total"}]}).items():
+    for name, rows in (files | {"flawed": flawed}).items():
         (folder / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     pyarrow.parquet.write_table(pyarrow.Table.from_pylist(files["train"]), folder / "train.parquet")
     with (folder / "train.csv").open("w", newline="") as file:

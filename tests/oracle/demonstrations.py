@@ -86,7 +86,6 @@ class Demonstrations:
             return [[self._of_text(row[text_key])] for row in rows]
         if not rows or any(not isinstance(row.get(key), str) for row in rows for key in self._response_keys):
             raise Unreplayable(f"{source} is no plain local file whose answers are texts")
-        rows = [row for row in rows if row[config.data.prompt_key] != "Total"]  # a spreadsheet's last row is no problem
         limits = getattr(config.data, "sft_limits", None) or ()  # a limit that isn't listed holds if it is no default
         prompt, response = config.data.max_prompt_tokens, config.rollout.max_response_tokens
         prompt = inf if prompt == DEFAULT_LIMIT and "prompt" not in limits else prompt
