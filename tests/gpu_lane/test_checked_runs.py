@@ -104,7 +104,7 @@ def test_a_row_that_is_longer_than_the_gpus_micro_batch_trains_as_with_full_reco
         assert ("a longer row recomputes" in done.stdout) == (recompute == "none")
     exports = [(tmp_path / name / "hf/model.safetensors").read_bytes() for name in ("none", "full")]
     assert exports[0] == exports[1]
-    trial = 3 * "."  # of 16, 32 and 40 tokens
+    trial = 6 * "."  # of 16, 32 and 40 tokens, with and without a shared prompt
     assert [file.read_text() for file in tmp_path.glob("recomputed by ?")] == 2 * [f"{trial}."], "one of two updates"
 
 
