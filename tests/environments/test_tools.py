@@ -278,7 +278,7 @@ def test_the_advised_limit_holds_the_prompts_that_it_lets_in(here):
 
     with pytest.raises(UserError, match="with the tools' schemas") as refused:
         findings(60)
-    assert not findings(int(str(refused.value).rpartition("raise it to ")[2]))
+    assert not findings(int(str(refused.value).rpartition("raise it to ")[2].partition(",")[0]))
 
 
 @pytest.mark.full
