@@ -108,4 +108,5 @@ def test_a_key_in_an_error_of_any_part_is_in_no_file_of_the_run(tmp_path, monkey
     for part in PARTS:  # the callback's error ends the run, and such a cause is in the log
         file = Path("run/logs/megarl.log" if part == "callback" else "run/report.html")
         assert f"the {part} was refused for ***".encode() in contents[file], part
-    assert any(b"refused for ***" in content for name, content in contents.items() if str(name).endswith(".wandb"))
+    [uploaded] = [content for name, content in contents.items() if str(name).endswith(".wandb")]
+    assert b"refused for" not in uploaded, "a tracker gets no error's text"
